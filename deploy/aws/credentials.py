@@ -120,6 +120,7 @@ def check_authority(account: Account) -> None:
 
     Raises:
         OtherAuthority: The local directory has another authority than the nodes, or none.
+        Refused: It has lost the revocation list that the nodes have.
     """
     file = account.cluster.certificates / "ca.pem"
     local = file.read_text(encoding="ascii") if file.exists() else None
@@ -129,6 +130,13 @@ def check_authority(account: Account) -> None:
                 f"{file} is not the authority that has signed the certificate of {machine.name}. "
                 "Nothing was changed. Restore the directory with which the cluster was created."
             )
+    revocations = file.with_suffix(".crl")
+    if not revocations.exists() and (lists := stored_on_nodes(account, "ca.crl")):
+        raise Refused(
+            f"{revocations} is missing, and a new list would let the nodes accept every revoked "
+            "certificate. Nothing was changed. Copy it back from the parameter "
+            f"{account.path}{next(iter(lists)).name}/ca.crl."
+        )
 
 
 def settle_authorization(account: Account) -> None:

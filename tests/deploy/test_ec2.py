@@ -258,6 +258,12 @@ def test_plan_adds_up_the_prices_of_aws(config: Path, monkeypatch: pytest.Monkey
 
 def test_a_file_that_does_not_fit_the_cluster_is_refused(config: Path) -> None:
     succeed("up", config)
+    revocations = config.parent / "certs/ca.crl"
+    kept = revocations.rename(config.parent / "kept.crl")
+    result = run("up", config)
+    assert (result.exit_code, "ca.crl is missing" in result.output) == (1, True)
+    assert not revocations.exists()
+    kept.rename(revocations)
     (config.parent / "certs").rename(config.parent / "elsewhere")
     result = run("up", config)
     assert result.exit_code == 1
