@@ -30,6 +30,7 @@ EXTRAS = {
     "monitor": "monitor",
     "request": "cli",
     "run": "",
+    "scale": "monitor",
     "server": "server",
     "snapshot": "cli",
     "version": "cli",

@@ -606,7 +606,70 @@ CHAOS = Dashboard(
     refresh="5s",
 )
 
-DASHBOARDS = (OVERVIEW, WAITS_AND_BRANCHES, MONITORS, RAFT, NODE, CHAOS)
+
+def limits(kind: str) -> dict[str, str]:
+    """Returns the queries for the ceiling and the target of a shard, gateway or monitor."""
+    ceiling = f'max(rendezvous_scaler_ceiling{{kind="{kind}"}})'
+    return {"ceiling": ceiling, "target": f"{ceiling} * max(rendezvous_scaler_target{{}})"}
+
+
+SCALING = Dashboard(
+    "scaling",
+    "Rendezvous: scaling",
+    "Load, ceilings and decisions. Choose the home shard. Needs `rendezvous scale run`.",
+    [
+        Panel(
+            "Shards",
+            "short",
+            "active follows needed: up after the cool-down, and down when a shard has been spare"
+            " for a while. needed has a gap while metrics are missing. No shard retires then.",
+            {
+                "active": "max(rendezvous_scaler_shards_active{} >= 0)",
+                "needed": "max(rendezvous_scaler_shards_needed{} >= 0)",
+            },
+        ),
+        Panel(
+            "Decisions of the scaler",
+            "short",
+            "Steps that were finished, and failures. The scaler's log has the reasons. If add and"
+            " retire alternate, raise --shrink-after or --hysteresis.",
+            {
+                "{{action}}": "sum by (action) (increase(rendezvous_scaler_steps_total{}[RATE]))",
+                "failures": "sum(increase(rendezvous_scaler_failures_total{}[RATE]))",
+            },
+        ),
+        Panel(
+            "Load of each shard",
+            "ops",
+            "Branches registered and closed. If only home is high, clients choose their own"
+            " request ids or have an old SDK, and more shards do not help.",
+            {"{{shard}}": "max by (shard) (rendezvous_scaler_shard_load{} >= 0)"} | limits("shard"),
+        ),
+        Panel(
+            "Load of each gateway",
+            "ops",
+            "Calls. The platform adds gateways by their CPU time. If they stay above the target,"
+            " raise their maximum.",
+            {"{{node}}": rate("grpc_server_handled_total", "node", '{role="gateway"}')}
+            | limits("gateway"),
+        ),
+        Panel(
+            "Load of each monitor",
+            "ops",
+            "Closes. Nothing adds monitors by itself. Above the target, add one to the group.",
+            {"{{node}}": rate("monitor_closes_total", "node")} | limits("monitor"),
+        ),
+        Panel(
+            "Processes that answer",
+            "short",
+            "Nodes of the home shard, gateways, monitors and scalers that Prometheus has found.",
+            {"{{role}}": 'sum by (role) (up{job="rendezvous"})'},
+        ),
+    ],
+    time="6h",
+)
+
+DASHBOARDS = (OVERVIEW, WAITS_AND_BRANCHES, MONITORS, RAFT, NODE, CHAOS, SCALING)
 
 
 def with_cluster(query: str, *, by_node: bool) -> str:

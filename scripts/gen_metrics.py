@@ -18,6 +18,8 @@ from rendezvous_raft.client.evidence import prometheus_counter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.propagation.calls import dropped_contexts
+from rendezvous_raft.scaling.ceilings import Ceilings
+from rendezvous_raft.scaling.metrics import ScalerMetrics
 from rendezvous_raft.server.build import Metrics
 
 TARGET = Path(__file__).resolve().parent.parent / "docs" / "metrics.md"
@@ -38,7 +40,13 @@ share the label `other`. Ids are never labels.
 
 {monitors}
 
-Both also have the usual metrics of a Python process: `process_*` and `python_gc_*`.
+## Scalers
+
+`rendezvous scale run` serves these with `--http-address`.
+
+{scalers}
+
+They all also have the usual metrics of a Python process: `process_*` and `python_gc_*`.
 
 ## Applications
 
@@ -69,11 +77,14 @@ def page() -> str:
     """Returns the text of the page."""
     monitors = MetricsRegistry()
     MonitorMetrics(monitors)
+    scalers = MetricsRegistry()
+    ScalerMetrics(scalers, Ceilings(shard=1), target=1)
     dropped_contexts()
     prometheus_counter()
     return PAGE.format(
         nodes=table(Metrics.create(names_max=1).registry._registry),
         monitors=table(monitors._registry),
+        scalers=table(scalers._registry),
         applications=table(REGISTRY),
     )
 

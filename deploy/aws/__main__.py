@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from deploy.aws import applications, creation, dashboards, machines, removal
+from deploy.aws import applications, creation, dashboards, groups, machines, removal, shards
 from deploy.aws.account import (
     ROLE_TAG,
     WHEEL_TAG,
@@ -27,7 +27,6 @@ from deploy.aws.account import (
 )
 from deploy.aws.cluster import Machine, Region, UnusableFile, read_cluster
 from deploy.aws.cost import credits_cost, has_credits, monthly_cost
-from deploy.aws.creation import steps
 from deploy.aws.credentials import OtherAuthority, check_authority, settle_authorization
 from deploy.aws.network import firewall, network
 from rendezvous_raft.tls.certificates import CertificateError
@@ -42,6 +41,7 @@ UNFINISHED = {
     "InvalidIPAddress.InUse",  # so is the machine that had the address
     "InvalidStateTransition",  # a peering connection is not known in the other region
     "DeleteConflict",
+    "ResourceInUse",  # a load balancer is still being deleted
     "OperationAborted",  # a bucket of the same name was deleted just now
 }
 
@@ -85,7 +85,8 @@ def may_pass(error: NotReady | ClientError) -> bool:
     if isinstance(error, NotReady):
         return True
     code, text = error.response["Error"]["Code"], error.response["Error"]["Message"]
-    is_new_profile = code == "InvalidParameterValue" and "instance profile" in text.lower()
+    is_invalid = code in {"InvalidParameterValue", "ValidationError"}
+    is_new_profile = is_invalid and "instance profile" in text.lower()
     return code in UNFINISHED or is_missing(error) or is_new_profile
 
 
@@ -111,6 +112,7 @@ def opened(config: Path, *, changes: bool = True) -> Iterator[tuple[Account, Pro
         account = Account(read_cluster(config))
         if not account.check_layout() and changes:
             account.require(*account.cluster.regions)
+        shards.discover(account)
         yield account, progress
     except (UnusableFile, OtherLayout, OtherAuthority, Refused) as error:
         raise click.ClickException(f"{error}{progress.summary}") from error
@@ -125,12 +127,19 @@ def opened(config: Path, *, changes: bool = True) -> Iterator[tuple[Account, Pro
         ) from error
 
 
+def steps(account: Account) -> Iterator[Step]:
+    """Yields everything that makes up the cluster."""
+    yield from creation.steps(account)
+    yield from groups.steps(account)
+
+
 def check_file(account: Account, only: Machine | None = None) -> None:
     """Finds what would stop a command half-way: for one machine, or for the whole cluster."""
     check_authority(account)
     settle_authorization(account)
     account.require(*([only.region] if only else account.cluster.regions))
-    creation.check_limits(account, (only,) if only else account.cluster.machines)
+    cluster = account.cluster
+    creation.check_limits(account, (only,) if only else cluster.machines + cluster.gateways)
     if not only:
         applications.check(account)
 
@@ -151,6 +160,8 @@ def print_cost(account: Account) -> None:
         click.echo(f"  {region.aws_region:<16} {cost:8.2f} USD")
     total = sum(cost for _, cost in costs)
     click.echo(f"The cluster costs about {total:.2f} USD per month, plus traffic between regions.")
+    if account.cluster.gateways:
+        click.echo("Load balancers, and gateways above their `min`, cost extra.")
     if has_credits(account.cluster.instance_type):
         try:
             limit = f"at most {credits_cost(account):.2f} USD"
@@ -199,7 +210,7 @@ def up(config: Path, *, yes: bool, other_wheel: bool, wait: bool) -> None:
     with opened(config) as (account, progress):
         check_file(account)
         if not other_wheel:
-            check_wheel(account, creation.absent(account))
+            check_wheel(account, creation.absent(account) + groups.absent(account))
         if not yes and any(missing(steps(account))):
             print_cost(account)
             click.confirm("Create what is missing?", abort=True)
@@ -218,6 +229,8 @@ def print_next_steps(account: Account) -> None:
     click.echo("The cluster works. The endpoints for the applications of each region:")
     for region in cluster.regions:
         click.echo(f"  {region.name}: {','.join(cluster.endpoints(region))}")
+    for one in cluster.gateways:
+        click.echo(f"  {one.region.name}, through gateways: {one.address}:{cluster.grpc_port}")
     program = shlex.quote(str(creation.ROOT / ".venv/bin/rendezvous"))
     directory = shlex.quote(str(cluster.certificates))
     click.echo("Next, create a certificate for each application:")
@@ -238,6 +251,9 @@ def status(config: Path) -> None:
     works = True
     with opened(config, changes=False) as (account, _), ThreadPool(THREADS) as threads:
         for line, is_healthy in threads.imap(partial(state, account), account.cluster.machines):
+            works &= is_healthy
+            click.echo(line)
+        for line, is_healthy in threads.imap(partial(groups.state, account), account.cluster.gateways):
             works &= is_healthy
             click.echo(line)
     if not works:
@@ -302,7 +318,7 @@ def update(config: Path, *, yes: bool) -> None:
         absent = creation.absent(account)
         present = tuple(machine for machine in account.cluster.machines if machine not in absent)
         stored = [(step.title, step.do) for step in missing(creation.contents(account, present))]
-        changes = [*stored, *machines.updates(account), *removal.retirements(account)]
+        changes = [*stored, *machines.updates(account), *groups.updates(account), *removal.retirements(account)]
         change(progress, changes, yes=yes)
         names = ", ".join(machine.name for machine in absent)
         lacking = f"These machines do not exist, and `up` creates them: {names}"
@@ -425,6 +441,33 @@ def down(config: Path, *, yes: bool) -> None:
             left = (f"\n  {one.aws_region}: {failures[one]}" for one in regions if one in failures)
             raise NotReady("Parts of the cluster remain:" + "".join(left))
     click.echo("The cluster was removed." if progress.steps else "There is nothing to remove.")
+
+
+@main.command()
+@with_config
+@click.argument("action", type=click.Choice(["start", "stop"]))
+@click.argument("name")
+@click.option("--wait/--no-wait", default=True, help="Wait until the new nodes work.")
+def shard(config: Path, action: str, name: str, *, wait: bool) -> None:
+    """Creates the machines of a further shard, or removes those of a retired one.
+
+    `start` prints their endpoints as its last line, for `rendezvous shard add`.
+    `rendezvous scale run --provider` runs both.
+    """
+    with opened(config) as (account, progress):
+        shards.check_name(account, name)
+        if action == "stop":
+            shards.check_retired(account, name)
+            for title, do in shards.removals(account, name):
+                progress.take(title, partial(unless_gone, do))
+            return
+        members = shards.place(account, name)
+        check_file(account)
+        check_wheel(account, members)
+        progress.take_missing(shards.steps(account, members))
+        for machine in members if wait else ():
+            progress.take(f"{machine.name}: healthy", partial(machines.check, account, machine))
+        click.echo(",".join(account.cluster.endpoints(account.cluster.regions[0], name)))
 
 
 def remove(

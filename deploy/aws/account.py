@@ -34,11 +34,14 @@ KINDS = {
         "VpcPeeringConnectionId",
     ),
     "instance": ("describe_instances", "Reservations", "InstanceId"),
+    "launch-template": ("describe_launch_templates", "LaunchTemplates", "LaunchTemplateId"),
 }
 """For each kind of resource: the call that lists them, its result, and the field with the id."""
 LAYOUT_TAG = "rendezvous-layout"
 ROLE_TAG = "rendezvous-role"
-"""Tells Prometheus whether a machine runs a `node` or a `monitor`."""
+"""Tells Prometheus whether a machine runs a `node`, a `monitor` or a `gateway`."""
+SHARD_TAG, SLOT_TAG = "rendezvous-shard", "rendezvous-slot"
+"""The machines of a further shard have its name, and the slot of its addresses."""
 RELEASE_TAG = "rendezvous-release"
 """Names what a machine has installed."""
 WHEEL_TAG = "rendezvous-wheel"
@@ -273,6 +276,8 @@ def is_missing(error: ClientError) -> bool:
         "NoSuchKey",
         "NoSuchTagSet",
         "NoSuchEntity",
+        "LoadBalancerNotFound",
+        "TargetGroupNotFound",
         "InvalidInstanceId",  # a machine that has not connected to Systems Manager
         "InvocationDoesNotExist",
     }

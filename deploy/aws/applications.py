@@ -13,7 +13,7 @@ from typing import Any
 
 from deploy.aws.account import GONE, Account, Change, Step, exists, listed, state_of
 from deploy.aws.cluster import ApplicationVpc, Region, UnusableFile
-from deploy.aws.network import PEERING, active_connection, connection, route, route_tables
+from deploy.aws.network import PEERING, active_connection, admission, connection, permission, route, route_tables, rules
 
 TARGET = "VpcPeeringConnectionId"
 RULE = "scripts/ec2 admits "
@@ -115,7 +115,7 @@ def steps(account: Account, vpc: ApplicationVpc) -> Iterator[Step]:
         for block in map(str, ranges(account, vpc)):
             yield route(account, region, block, TARGET, target)
             for port in ports_of(account, vpc):
-                yield admission(account, region, vpc, block, port)
+                yield admission(account, region, block, port, RULE + vpc.id)
         for table in tables(account, vpc):
             yield route_to_cluster(account, region, vpc, table)
 
@@ -140,37 +140,6 @@ def route_to_cluster(
 
     title = f"{vpc.aws_region}: route to {destination} in {table['RouteTableId']} of {vpc.id}"
     return Step(title, is_done, create)
-
-
-def admission(account: Account, region: Region, vpc: ApplicationVpc, block: str, port: int) -> Step:
-    """Describes a rule in the cluster's security group."""
-
-    def is_done() -> bool:
-        return any(
-            (rule.get("FromPort"), source["CidrIp"]) == (port, block)
-            for _, rule, source in rules(account, region)
-        )
-
-    def create() -> None:
-        account.client("ec2", region).authorize_security_group_ingress(
-            GroupId=account.id_of(region, "security-group", region.name),
-            IpPermissions=permission(port, {"CidrIp": block, "Description": RULE + vpc.id}),
-        )
-
-    return Step(f"{region.aws_region}: rule for {block} at port {port}", is_done, create)
-
-
-def permission(port: int, source: dict[str, str]) -> list[dict[str, Any]]:
-    """Returns one rule of a security group, as AWS takes it."""
-    return [{"IpProtocol": "tcp", "FromPort": port, "ToPort": port, "IpRanges": [source]}]
-
-
-def rules(account: Account, region: Region) -> Iterator[tuple[str, dict[str, Any], dict[str, str]]]:
-    """Yields the group, the rule and the source of each network that a region admits."""
-    for group in account.existing(region, "security-group"):
-        for rule in group["IpPermissions"]:
-            for source in rule["IpRanges"]:
-                yield group["id"], rule, source
 
 
 def disconnections(

@@ -7,13 +7,20 @@ are known before the first one exists.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 from itertools import combinations
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, Field, TypeAdapter, ValidationError, model_validator
+from pydantic import (
+    AfterValidator,
+    Field,
+    PrivateAttr,
+    TypeAdapter,
+    ValidationError,
+    model_validator,
+)
 
 from rendezvous_raft import inputs
 from rendezvous_raft.config import SettingsTable, describe_faults, matching
@@ -22,6 +29,8 @@ from rendezvous_raft.monitor.settings import WATCHES_MAX, WatchConfig
 GRPC_PORT, HTTP_PORT, RAFT_PORT = 7600, 7601, 7602
 FIRST_NODE, FIRST_MONITOR, DASHBOARDS = 10, 20, 25
 """Positions of the first machines in the network of their region. AWS reserves the first four."""
+BALANCER, FIXED = 4, 32
+"""The position of the gateways' load balancer, and the first one behind all fixed addresses."""
 LAYOUT_LENGTH_MAX = 256
 """The layout is stored in a tag, and AWS allows no longer ones."""
 TLS = "/etc/rendezvous/tls"
@@ -44,18 +53,33 @@ class UnusableFile(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One machine of the cluster. It runs a node, a monitor, or Prometheus and Grafana."""
+    """One machine of the cluster. It runs a node, a monitor, or Prometheus and Grafana.
+
+    One with the role `gateway` stands for all gateways of a region, and has their common address.
+    """
 
     name: str
-    role: Literal["node", "monitor", "dashboards"]
+    role: Literal["node", "monitor", "dashboards", "gateway"]
     region: Region
     address: IPv4Address
     votes: bool = False
+    shard: str = ""
+    """Empty for the home shard, and for machines without a node."""
 
     @property
     def unit(self) -> str:
         """The name of its systemd unit."""
-        return {"node": "rendezvous", "monitor": "rendezvous-monitor"}.get(self.role, "prometheus")
+        special = {"node": "rendezvous", "dashboards": "prometheus"}
+        return special.get(self.role, f"rendezvous-{self.role}")
+
+
+class Gateways(SettingsTable):
+    """An Auto Scaling group of gateways behind a load balancer."""
+
+    min: Annotated[int, Field(ge=1)] = 2
+    max: Annotated[int, Field(ge=1)] = 10
+    core_percent: Annotated[int, Field(ge=10, le=90)] = 60
+    """How much of one core a gateway should use. It cannot use more than about one."""
 
 
 class Region(SettingsTable):
@@ -76,6 +100,7 @@ class Region(SettingsTable):
         ...,
     ] = ()
     """Keys that encrypt the buckets and tables of the watches. Monitors may decrypt with them."""
+    gateways: Gateways | None = None
 
     @model_validator(mode="after")
     def _has_room(self) -> Self:
@@ -83,7 +108,20 @@ class Region(SettingsTable):
             raise ValueError(f"network: {self.network} is not a private network from /16 to /27")
         if not self.nodes + self.non_voters:
             raise ValueError("nodes: a region needs at least one node or non-voter")
+        room = max(0, self.shard_block.num_addresses - FIXED)
+        if self.gateways and not self.gateways.min <= self.gateways.max <= room:
+            raise ValueError(f"gateways: max must be from min to {room}, what the network holds")
         return self
+
+    @property
+    def shard_block(self) -> IPv4Network:
+        """The upper half of the network, for the nodes of further shards."""
+        return tuple(self.network.subnets())[1]
+
+    @property
+    def gateway(self) -> Machine:
+        """What all gateways of the region have in common."""
+        return Machine(f"{self.name}-gateway", "gateway", self, self.network[BALANCER])
 
     @property
     def members(self) -> tuple[Machine, ...]:
@@ -153,6 +191,9 @@ class Cluster(SettingsTable):
     """The setting of the nodes. If the file has none, the commands keep what the cluster has."""
     vpcs: tuple[ApplicationVpc, ...] = ()
     dashboards: Dashboards | None = None
+    sharded: bool = False
+    """Whether `scripts/ec2 shard` may start further shards in the networks of the cluster."""
+    _slots: dict[str, int] = PrivateAttr(default_factory=dict)
 
     @model_validator(mode="after")
     def _regions_fit_together(self) -> Self:
@@ -172,6 +213,8 @@ class Cluster(SettingsTable):
             raise ValueError("vpcs: one of them is there twice")
         if self.dashboards and self.dashboards.region not in {one.name for one in self.regions}:
             raise ValueError(f"dashboards: no region has the name {self.dashboards.region!r}")
+        if self.sharded and any(one.shard_block.num_addresses < FIXED for one in self.regions):
+            raise ValueError("sharded: needs networks of /26 or larger")
         if len(self.layout) > LAYOUT_LENGTH_MAX:
             raise ValueError("regions: there are too many")
         return self
@@ -183,18 +226,55 @@ class Cluster(SettingsTable):
 
     @property
     def members(self) -> tuple[Machine, ...]:
-        """The machines with a node, in all regions."""
+        """The machines with a node of the home shard, in all regions."""
         return tuple(node for region in self.regions for node in region.members)
 
     @property
+    def slots(self) -> dict[str, int]:
+        """The further shards that exist, with the slots from which their addresses follow."""
+        return self._slots
+
+    @property
+    def slots_max(self) -> int:
+        """How many further shards the networks hold. AWS keeps the last address."""
+        return min((one.shard_block.num_addresses - 1) // len(one.members) for one in self.regions)
+
+    def members_of(self, shard: str) -> tuple[Machine, ...]:
+        """Returns the machines of a shard. Each shard has the layout of the home shard."""
+        if not shard:
+            return self.members
+        return tuple(
+            replace(
+                node,
+                name=f"{shard}-{node.name}",
+                address=region.shard_block[self.slots[shard] * len(region.members) + place],
+                shard=shard,
+            )
+            for region in self.regions
+            for place, node in enumerate(region.members)
+        )
+
+    @property
+    def gateways(self) -> tuple[Machine, ...]:
+        """One entry for each region that has gateways."""
+        return tuple(region.gateway for region in self.regions if region.gateways)
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether machines come and go without a change of the file."""
+        return self.sharded or bool(self.gateways)
+
+    @property
     def machines(self) -> tuple[Machine, ...]:
-        """All machines."""
+        """All machines, except the gateways, which AWS starts and stops."""
         dashboards = tuple(
             Machine(f"{region.name}-dashboards", "dashboards", region, region.network[DASHBOARDS])
             for region in self.regions
             if self.dashboards and self.dashboards.region == region.name
         )
-        return tuple(machine for region in self.regions for machine in region.machines) + dashboards
+        home = tuple(machine for region in self.regions for machine in region.machines)
+        shards = tuple(node for shard in self.slots for node in self.members_of(shard))
+        return home + shards + dashboards
 
     @property
     def layout(self) -> str:
@@ -209,13 +289,15 @@ class Cluster(SettingsTable):
             words.append("ports=" + "/".join(map(str, ports)))
         return " ".join(words)
 
-    def endpoints(self, near: Region) -> list[str]:
-        """Returns the addresses for gRPC of all nodes, those of a region first."""
-        nodes = sorted(self.members, key=lambda node: node.region != near)
+    def endpoints(self, near: Region, shard: str = "") -> list[str]:
+        """Returns the addresses for gRPC of a shard's nodes, those of a region first."""
+        nodes = sorted(self.members_of(shard), key=lambda node: node.region != near)
         return [f"{node.address}:{self.grpc_port}" for node in nodes]
 
     def settings(self, machine: Machine) -> str:
-        """Returns the settings file of the node or monitor on a machine."""
+        """Returns the settings file of the node, monitor or gateway on a machine."""
+        if machine.role == "gateway":
+            return self._gateway_settings(machine)
         if machine.role == "monitor":
             return self._monitor_settings(machine)
         lines = [
@@ -237,7 +319,7 @@ class Cluster(SettingsTable):
             "[timers]",
             f'profile = "wan"\nrtt_max_ms = {self.rtt_max_ms}',
         ]
-        for node in self.members:
+        for node in self.members_of(machine.shard):
             lines += [
                 "[[members]]",
                 f'name = "{node.name}"\nregion = "{node.region.name}"',
@@ -247,6 +329,18 @@ class Cluster(SettingsTable):
             ]
             if not node.votes:
                 lines.append("non_voter = true")
+        return "\n".join(lines) + "\n"
+
+    def _gateway_settings(self, machine: Machine) -> str:
+        lines = [
+            f"endpoints = {json.dumps(self.endpoints(machine.region))}",
+            f'region = "{machine.region.name}"',
+            f'grpc_address = "OWN_ADDRESS:{self.grpc_port}"',  # the installation replaces it
+            f'http_address = "OWN_ADDRESS:{self.http_port}"',
+            f'grpc_tls_cert = "{TLS}/machine.pem"',
+            f'grpc_tls_key = "{TLS}/machine-key.pem"',
+            f'grpc_tls_client_ca = "{TLS}/ca.pem"',
+        ]
         return "\n".join(lines) + "\n"
 
     def _monitor_settings(self, machine: Machine) -> str:

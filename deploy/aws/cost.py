@@ -67,8 +67,9 @@ def has_credits(instance_type: str) -> bool:
 
 
 def count(account: Account, region: Region) -> int:
-    """Returns the number of machines in a region."""
-    return sum(machine.region == region for machine in account.cluster.machines)
+    """Returns the number of machines in a region, with the fewest gateways."""
+    gateways = region.gateways.min if region.gateways else 0
+    return gateways + sum(machine.region == region for machine in account.cluster.machines)
 
 
 def price(account: Account, region: Region, product: dict[str, str], usage: str = "") -> float:

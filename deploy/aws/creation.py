@@ -26,6 +26,8 @@ from deploy.aws.account import (
     LAYOUT_TAG,
     RELEASE_TAG,
     ROLE_TAG,
+    SHARD_TAG,
+    SLOT_TAG,
     WHEEL_TAG,
     Account,
     Refused,
@@ -195,6 +197,8 @@ def launch(account: Account, machine: Machine) -> dict[str, Any]:
     more = release_tags(account, machine, script)
     if machine.role != "dashboards":
         more[ROLE_TAG] = machine.role
+    if machine.shard:
+        more |= {SHARD_TAG: machine.shard, SLOT_TAG: str(cluster.slots[machine.shard])}
     return {
         "ImageId": image(account, region),
         "InstanceType": cluster.instance_type,
@@ -269,7 +273,7 @@ def installation(account: Account, machine: Machine) -> str:
         own = "install_rendezvous.sh"
         values |= {
             "unit": machine.unit,
-            "endpoints": ",".join(account.cluster.endpoints(machine.region)),
+            "endpoints": ",".join(account.cluster.endpoints(machine.region, machine.shard)),
             "parameters": f"{account.path}{machine.name}",
             "secrets": " ".join(secret_names(account, machine)),
             "wheel": account.cluster.wheel.name,

@@ -82,6 +82,8 @@ def certificates(account: Account, machine: Machine) -> Iterator[CertificateSpec
         yield CertificateSpec("member", machine.name, hosts)
         if has_roles:
             yield CertificateSpec("client", f"{machine.name}-operator", role=ClientRole.OPERATOR)
+    elif machine.role == "gateway":
+        yield CertificateSpec("client", machine.name, hosts, ClientRole.GATEWAY)
     elif has_roles and machine.region.watches:
         watches = read_watches(machine.region.watches)
         services = tuple(watch.service for watch in watches)

@@ -9,6 +9,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import yaml
+
+from deploy.aws.account import ROLE_TAG, SHARD_TAG
 from deploy.aws.cluster import Cluster
 
 DEPLOY = Path(__file__).resolve().parents[1]
@@ -43,7 +46,8 @@ def prometheus_settings(cluster: Cluster) -> str:
     """Returns the settings of Prometheus as JSON, which is also YAML.
 
     They list the machines of the file. So a machine that is gone is a target that is down, and
-    Prometheus needs no call to AWS, which may fail together with a region.
+    Prometheus needs no call to AWS, which may fail together with a region. Only gateways and
+    further shards come and go, so it finds those by their tags.
     """
     targets = [
         {
@@ -56,18 +60,40 @@ def prometheus_settings(cluster: Cluster) -> str:
             },
         }
         for machine in cluster.machines
-        if machine.role != "dashboards"
+        if machine.role != "dashboards" and not machine.shard
     ]
+    job: dict[str, object] = {"job_name": "rendezvous", "honor_labels": True, "static_configs": targets}
+    if cluster.is_elastic:
+        job |= discovery(cluster)
     receivers = cluster.dashboards.alertmanagers if cluster.dashboards else ()
     settings = {
         "global": {"scrape_interval": "15s", "evaluation_interval": "15s"},
         "rule_files": ["rules/*.yml"],
         "alerting": {"alertmanagers": [{"static_configs": [{"targets": receivers}]}]},
-        "scrape_configs": [
-            {"job_name": "rendezvous", "honor_labels": True, "static_configs": targets}
-        ],
+        "scrape_configs": [job],
     }
     return json.dumps(settings, indent=2) + "\n"
+
+
+def discovery(cluster: Cluster) -> dict[str, object]:
+    """Returns the settings with which Prometheus finds gateways and further shards."""
+    own = [
+        {"name": "tag:rendezvous-cluster", "values": [cluster.cluster_id]},
+        {"name": "instance-state-name", "values": ["running", "stopping", "stopped"]},
+    ]
+    kinds = (
+        {"name": f"tag:{ROLE_TAG}", "values": ["gateway"]},
+        {"name": "tag-key", "values": [SHARD_TAG]},
+    )
+    example = yaml.safe_load((DEPLOY / "prometheus/prometheus.yml").read_text(encoding="utf-8"))
+    return {
+        "ec2_sd_configs": [
+            {"region": region.aws_region, "port": cluster.http_port, "filters": [*own, kind]}
+            for region in cluster.regions
+            for kind in kinds
+        ],
+        "relabel_configs": example["scrape_configs"][0]["relabel_configs"],
+    }
 
 
 def directions(aws_region: str, instance: str) -> str:

@@ -1,4 +1,4 @@
-# Continues install.sh on a machine with a node or a monitor.
+# Continues install.sh on a machine with a node, a monitor or a gateway.
 dnf install --quiet --assumeyes python3.11 python3.11-pip
 id rendezvous >/dev/null 2>&1 ||
   useradd --system --home-dir /var/lib/rendezvous --shell /sbin/nologin rendezvous
@@ -25,6 +25,10 @@ if [ -e "$work/machine-operator.pem" ]; then
   identity=machine-operator
   install -m 0400 "$work/$identity"{,-key}.pem /etc/rendezvous/tls # for root, not for the node
   install -m 0400 -o rendezvous "$work/ca.crl" /etc/rendezvous/tls
+fi
+if [ "$unit" = rendezvous-gateway ]; then # AWS has chosen its address
+  read -r address _ < <(hostname -I)
+  sed -i "s/OWN_ADDRESS/$address/" "$work/settings.toml"
 fi
 install -m 0640 -g rendezvous "$work/settings.toml" "/etc/rendezvous/${unit/rendezvous-/}.toml"
 install -m 0644 "$work/$unit.service" "/etc/systemd/system/$unit.service"

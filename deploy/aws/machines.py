@@ -117,10 +117,13 @@ def node_problems(account: Account, asked: Machine) -> dict[str, str]:
     if not answer.startswith("{"):
         raise NotReady(f"{asked.name} is not installed yet: {answer.strip()}")
     cluster = account.cluster
-    names = {f"{node.address}:{cluster.grpc_port}": node.name for node in cluster.members}
+    members = cluster.members_of(asked.shard)
+    names = {f"{node.address}:{cluster.grpc_port}": node.name for node in members}
     found = dict.fromkeys(names.values(), f"{asked.name} reports nothing about it")
     try:
         for one in json.loads(answer)["members"]:
+            if one.get("shard") not in {None, asked.shard or "home"}:
+                continue
             name = one["name"] or names.get(one["grpc_address"], one["grpc_address"])
             found[name] = "" if one["healthy"] else one["problem"] or "unhealthy"
     except (ValueError, KeyError, TypeError):
@@ -136,7 +139,7 @@ def other_voters(account: Account, machine: Machine) -> dict[str, str]:
     Raises:
         NotReady: No other node answers.
     """
-    members = account.cluster.members
+    members = account.cluster.members_of(machine.shard)
     ignored = {node.name for node in members if node == machine or not node.votes}
     others = [node for node in members if node != machine]
     errors = []
@@ -167,7 +170,8 @@ def check_majority(account: Account, machine: Machine) -> None:
     if not machine.votes or len(account.cluster.members) == 1:
         return
     others = other_voters(account, machine)
-    healthy = sum(not others.get(n.name, "-") for n in account.cluster.members)
+    members = account.cluster.members_of(machine.shard)
+    healthy = sum(not others.get(node.name, "-") for node in members)
     if 2 * healthy <= len(others) + 1:
         raise NotReady(
             f"without {machine.name}, only {healthy} of {len(others) + 1} voters are healthy, "

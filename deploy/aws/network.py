@@ -53,6 +53,8 @@ def reservation(account: Account, region: Region) -> Step:
     """Describes that AWS gives the address of a machine to nobody else while it is replaced."""
     ec2 = account.client("ec2", region)
     wanted = {str(IPv4Network((region.network[first], prefix))) for first, prefix in RESERVED}
+    if account.cluster.sharded:
+        wanted.add(str(region.shard_block))
 
     def subnet() -> str:
         return account.id_of(region, "subnet", region.name)
@@ -161,6 +163,39 @@ def firewall(account: Account, region: Region) -> Iterator[Step]:
             IpPermissions=firewall_rules(account),
         ),
     )
+    for other in account.cluster.regions if account.cluster.sharded else ():
+        yield admission(account, region, str(other.shard_block), account.cluster.raft_port, "shards")
+
+
+def admission(account: Account, region: Region, block: str, port: int, text: str) -> Step:
+    """Describes a further rule in the cluster's security group."""
+
+    def is_done() -> bool:
+        return any(
+            (rule.get("FromPort"), source["CidrIp"]) == (port, block)
+            for _, rule, source in rules(account, region)
+        )
+
+    def create() -> None:
+        account.client("ec2", region).authorize_security_group_ingress(
+            GroupId=account.id_of(region, "security-group", region.name),
+            IpPermissions=permission(port, {"CidrIp": block, "Description": text}),
+        )
+
+    return Step(f"{region.aws_region}: rule for {block} at port {port}", is_done, create)
+
+
+def permission(port: int, source: dict[str, str]) -> list[dict[str, Any]]:
+    """Returns one rule of a security group, as AWS takes it."""
+    return [{"IpProtocol": "tcp", "FromPort": port, "ToPort": port, "IpRanges": [source]}]
+
+
+def rules(account: Account, region: Region) -> Iterator[tuple[str, dict[str, Any], dict[str, str]]]:
+    """Yields the group, the rule and the source of each network that a region admits."""
+    for group in account.existing(region, "security-group"):
+        for rule in group["IpPermissions"]:
+            for source in rule["IpRanges"]:
+                yield group["id"], rule, source
 
 
 def firewall_rules(account: Account) -> list[dict[str, Any]]:

@@ -21,6 +21,8 @@ POLICY_LENGTH_MAX = 10_240
 POLICY_NAME = "machine"
 LOGIN = ("CreateControlChannel", "CreateDataChannel", "OpenControlChannel", "OpenDataChannel")
 COMMANDS = ("AcknowledgeMessage", "DeleteMessage", "FailMessage", "GetMessages", "SendReply")
+DISCOVERY = ["ec2:DescribeInstances", "ec2:DescribeAvailabilityZones"]
+"""With these, Prometheus finds gateways and shards."""
 
 
 def permissions(account: Account, machine: Machine) -> Step:
@@ -67,6 +69,7 @@ def policy(account: Account, machine: Machine) -> str:
         *(f"ssmmessages:{action}" for action in LOGIN),
         *(f"ec2messages:{action}" for action in COMMANDS),
     ]
+    discovers = machine.role == "dashboards" and account.cluster.is_elastic
     text = document(
         {**allow(["s3:ListBucket", "s3:GetObject"], [bucket, f"{bucket}/*"]), "Condition": own},
         allow(
@@ -74,6 +77,7 @@ def policy(account: Account, machine: Machine) -> str:
             [f"arn:aws:ssm:{region.aws_region}:{account.account_id}:{parameters}"],
         ),
         allow(agent, ["*"]),
+        *([allow(DISCOVERY, ["*"])] if discovers else ()),
         *(datastores(account, region) if machine.role == "monitor" else ()),
     )
     if len(text) > POLICY_LENGTH_MAX:

@@ -6,11 +6,11 @@ interrupted run has left behind, and can be interrupted and repeated itself.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any
 
-from deploy.aws import applications
+from deploy.aws import applications, groups
 from deploy.aws.account import Account, Change, exists, listed
 from deploy.aws.cluster import Region
 from deploy.aws.network import PEERING, reservations, route_tables
@@ -25,6 +25,8 @@ def obstacles(account: Account, region: Region) -> list[str]:
     for vpc in account.existing(region, "vpc"):
         inside = {"vpc-id": vpc["id"]}
         for one in listed(ec2, "describe_network_interfaces", "NetworkInterfaces", inside):
+            if one.get("Description", "").startswith(f"ELB net/{groups.name_of(account)}/"):
+                continue
             if (user := one.get("Attachment", {}).get("InstanceId")) not in own:
                 user = user or one.get("Description") or "unused"
                 names.append(f"network interface {one['NetworkInterfaceId']} ({user})")
@@ -49,6 +51,7 @@ def obstacles(account: Account, region: Region) -> list[str]:
 def instances(account: Account, region: Region) -> Iterator[Change]:
     """Yields the terminations of a region's machines, and the deletions of their keys."""
     ec2 = account.client("ec2", region)
+    yield from groups.removals(account, region)  # or it would replace its machines
     for title, found in tagged(account, region, "instance"):
         yield title, partial(ec2.terminate_instances, InstanceIds=[found["id"]])
     yield from parameters(account, region, account.path)
@@ -82,6 +85,10 @@ def retirements(account: Account) -> Iterator[Change]:
     names = {machine.name for machine in cluster.machines}
     for region in cluster.regions:
         ec2 = account.client("ec2", region)
+        names.add(region.gateway.name)
+        if not region.gateways and (removals := list(groups.removals(account, region))):
+            yield from parameters(account, region, f"{account.path}{region.gateway.name}/")
+            yield from removals
         for found in account.existing(region, "instance"):
             if found["part"] not in names:
                 yield from parameters(account, region, f"{account.path}{found['part']}/")
@@ -128,8 +135,8 @@ def parameters(account: Account, region: Region, path: str) -> Iterator[Change]:
         yield title, partial(ssm.delete_parameter, Name=name)
 
 
-def roles(account: Account) -> Iterator[Change]:
-    """Yields the deletions of instance profiles, and then of their roles."""
+def roles(account: Account, only: Collection[str] | None = None) -> Iterator[Change]:
+    """Yields the deletions of all or some instance profiles, and then of their roles."""
     iam = account.client("iam", account.cluster.regions[0])
 
     def delete_profile(name: str, members: list[str]) -> None:
@@ -148,10 +155,12 @@ def roles(account: Account) -> Iterator[Change]:
     pages = iam.get_paginator("list_instance_profiles").paginate(PathPrefix=account.path)
     for profile in [found for page in pages for found in page["InstanceProfiles"]]:
         name, members = profile["InstanceProfileName"], [r["RoleName"] for r in profile["Roles"]]
-        yield f"profile {name}", partial(delete_profile, name, members)
+        if only is None or name in only:
+            yield f"profile {name}", partial(delete_profile, name, members)
     pages = iam.get_paginator("list_roles").paginate(PathPrefix=account.path)
     for name in [found["RoleName"] for page in pages for found in page["Roles"]]:
-        yield f"role {name}", partial(delete_role, name)
+        if only is None or name in only:
+            yield f"role {name}", partial(delete_role, name)
 
 
 def files(account: Account, region: Region) -> Iterator[Change]:

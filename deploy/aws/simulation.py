@@ -89,6 +89,7 @@ echo $! >"$pid"
     "journalctl": """#!/bin/sh
 tail --quiet -n "$5" "$MACHINE/$3.log" 2>/dev/null
 """,
+    "hostname": '#!/bin/sh\necho "$ADDRESS"\n',
     **dict.fromkeys(("dnf", "id", "useradd"), "#!/bin/sh\n"),
 }
 """What a machine has instead of the programs of Amazon Linux."""
@@ -220,7 +221,7 @@ class SimulatedAws:
             return [NO_DASHBOARDS]
         request["wsgi.input"] = BytesIO(body)
         answers: Iterable[bytes] = self._moto(request, start)
-        if b"Action=RunInstances" in body or b"Action=TerminateInstances" in body:
+        if re.search(rb"Action=(RunInstances|TerminateInstances|\w+AutoScalingGroup&)", body):
             self._follow()
         return answers
 
@@ -262,9 +263,8 @@ class SimulatedAws:
                 script = running[name].user_data
                 if script is None:
                     continue  # somebody else's
-                machine = SimulatedMachine(
-                    self.directory / name, {**os.environ, **self.environment}
-                )
+                own = {**os.environ, **self.environment, "ADDRESS": running[name].private_ip}
+                machine = SimulatedMachine(self.directory / name, own)
                 self._machines[name] = machine
                 self._threads.submit(machine.boot, script.decode())
 

@@ -128,6 +128,12 @@ COMMANDS = (
         "Check the health or the speed of the cluster.",
     ),
     LazyCommand(
+        "scale",
+        "rendezvous_raft.cli.scale:scale",
+        _OPERATE,
+        "Compare the load with the ceilings, and add and retire shards.",
+    ),
+    LazyCommand(
         "cert",
         "rendezvous_raft.cli.cert:cert",
         _OPERATE,

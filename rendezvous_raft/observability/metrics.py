@@ -24,7 +24,7 @@ from prometheus_client.metrics_core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
 from rendezvous_raft.observability.output import lines_dropped
-from rendezvous_raft.types import Standing
+from rendezvous_raft.types import Standing, identity_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -347,6 +347,9 @@ class NodeGauges:
         gauge = registry.gauge
         self._has_leader = gauge("raft_has_leader", "1 if this node knows the leader, else 0.")
         self._is_leader = gauge("raft_is_leader", "1 if this node is the leader, else 0.")
+        self._identity = gauge(
+            "cluster_info", "1 once the node belongs to a cluster, with its identity.", ["identity"]
+        )
         self._term = gauge("raft_term", "Current Raft term.")
         self._commit = gauge(
             "raft_commit_index", "Highest log index that this node knows to be committed."
@@ -397,6 +400,8 @@ class NodeGauges:
         """Updates the gauges about replication."""
         self._has_leader.set(status.leader is not None)
         self._is_leader.set(status.leader == status.name)
+        if status.identity:
+            self._identity.labels(identity_text(status.identity)).set(1)
         self._term.set(status.term)
         self._commit.set(status.commit_index)
         self._applied.set(status.applied_index)

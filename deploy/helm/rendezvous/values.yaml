@@ -72,6 +72,20 @@ monitors:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 512Mi}
 
+# Gateways behind the Service RELEASE-gateway, with a HorizontalPodAutoscaler. It needs the metrics
+# server. With certificates, the Secret needs gateway.pem and gateway-key.pem.
+gateways:
+  enabled: false
+  minReplicas: 2
+  maxReplicas: 10
+  corePercent: 60  # how much of one core a gateway should use
+  resources:
+    requests: {cpu: "1", memory: 256Mi}
+    limits: {memory: 1Gi}
+
+# Makes this release a further shard of the named one, with nodes only. ../shard sets it.
+shardOf: ""
+
 # Who may connect, as lists of NetworkPolicyPeer. The nodes of this release may always connect, and
 # its monitors and `helm test` may always use gRPC and HTTP.
 networkPolicy:

@@ -8,10 +8,14 @@
 groups:
   - name: rendezvous-cluster
     rules:
-      # Without a node that answers, most other rules have no data and stay silent.
+      # Without a node that answers, most other rules have no data and stay silent. A further shard,
+      # such as shop/auto1, may have retired, so it counts only while it has targets.
       - alert: RendezvousNoNodeAnswers
         expr: |
-          group by (cluster) (max_over_time(up{job="rendezvous", role="node"}[1d]))
+          group by (cluster) (
+            max_over_time(up{job="rendezvous", role="node", cluster!~".+/.+"}[1d])
+            or up{job="rendezvous", role="node"}
+          )
             unless group by (cluster) (up{job="rendezvous", role="node"} == 1)
           or absent_over_time(up{job="rendezvous", role="node"}[1d])
         for: 3m

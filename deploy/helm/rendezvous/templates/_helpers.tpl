@@ -78,7 +78,8 @@ capabilities: {drop: [ALL]}
 
 {{- /*
 The setting `authorization`, or nothing. A new release with certificates enforces roles. An upgrade
-keeps what the release has, because its clients may have no roles yet.
+keeps what the release has, because its clients may have no roles yet. A further shard does what
+its home shard does.
 */}}
 {{- define "rendezvous.authorization" -}}
 {{- if hasKey .Values.settings "authorization" }}
@@ -91,8 +92,8 @@ keeps what the release has, because its clients may have no roles yet.
 {{- end }}
 {{- $chosen }}
 {{- else if not .Values.tls.secretName }}
-{{- else if .Release.IsUpgrade }}
-{{- $toml := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "rendezvous.toml" "" }}
+{{- else if or .Release.IsUpgrade .Values.shardOf }}
+{{- $toml := lookup "v1" "ConfigMap" .Release.Namespace (.Values.shardOf | default .Release.Name) | dig "data" "rendezvous.toml" "" }}
 {{- regexFind "(?m)^authorization = .*" $toml | regexFind "off|audit|enforce" }}
 {{- else if lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name) }}
 {{- fail "settings.authorization: set it to off, audit or enforce; the volumes of an earlier release exist, and its clients may have no roles" }}

@@ -1,5 +1,6 @@
 {{- if .Values.podMonitor }}
-# The dashboards and alerts need these labels, and the job name `rendezvous`.
+# The dashboards and alerts need these labels, and the job name `rendezvous`. Each further shard
+# is a `cluster` for them, such as shop/auto1.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -14,12 +15,12 @@ spec:
       # Some metrics say themselves to which region they belong.
       honorLabels: true
       relabelings:
-        - {targetLabel: cluster, replacement: {{ .Values.clusterId }}}
+        - {targetLabel: cluster, replacement: {{ .Values.clusterId }}{{ with .Values.shardOf }}/{{ trimPrefix (printf "%s-" .) $.Release.Name }}{{ end }}}
         - {targetLabel: region, replacement: {{ .Values.region }}}
         - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_name]}
         - {targetLabel: role, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
 {{- end }}
-{{- if .Values.prometheusRule }}
+{{- if and .Values.prometheusRule (not .Values.shardOf) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -29,7 +30,7 @@ metadata:
 spec:
   {{- .Files.Get "files/rules/rendezvous.yml" | nindent 2 }}
 {{- end }}
-{{- if .Values.dashboards }}
+{{- if and .Values.dashboards (not .Values.shardOf) }}
 ---
 apiVersion: v1
 kind: ConfigMap

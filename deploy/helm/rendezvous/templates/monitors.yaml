@@ -1,4 +1,4 @@
-{{- if .Values.monitors.watch }}
+{{- if and .Values.monitors.watch (not .Values.shardOf) }}
 {{- $watches := list }}
 {{- range .Values.monitors.watch }}
 {{- $place := dict "region" $.Values.region "group" (printf "%s-%s" .service $.Values.region) }}

@@ -17,11 +17,16 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     {{- $release := dict "podSelector" (dict "matchLabels" (include "rendezvous.labels" . | fromYaml)) }}
+    {{- $home := .Values.shardOf | default .Release.Name }}
+    {{- $shards := list (dict "podSelector" (dict "matchLabels" (dict "rendezvous/shard-of" $home))) }}
+    {{- with .Values.shardOf }}
+    {{- $shards = append $shards (dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "rendezvous" "app.kubernetes.io/instance" .))) }}
+    {{- end }}
     {{- range $port, $peers := dict "grpc" .Values.networkPolicy.clients "http" .Values.networkPolicy.http }}
     - ports: [{port: {{ $port }}}]
       {{- if $peers }}
-      # Monitors, `helm test` and commands in pods use the nodes of all regions.
-      from: {{- concat (list $release) $.Values.networkPolicy.members $peers | toYaml | nindent 8 }}
+      # Monitors, `helm test` and commands in pods use the nodes of all regions and shards.
+      from: {{- concat (list $release) $.Values.networkPolicy.members $shards $peers | toYaml | nindent 8 }}
       {{- end }}
     {{- end }}
 {{- end }}

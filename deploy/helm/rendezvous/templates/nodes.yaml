@@ -1,6 +1,9 @@
 {{- if not (or .Values.tls.secretName .Values.insecure) }}
 {{- fail "tls.secretName: name a Secret with certificates, or set insecure=true to try Rendezvous without them" }}
 {{- end }}
+{{- if and .Values.shardOf .Values.members }}
+{{- fail "shardOf: a cluster with `members` spans several releases, and so must each of its shards; install them as further clusters" }}
+{{- end }}
 {{- $members := list }}
 {{- $hasVoter := false }}
 {{- range (include "rendezvous.members" . | fromJson).all }}
@@ -44,7 +47,13 @@ spec:
       {{- include "rendezvous.nodeLabels" . | nindent 6 }}
   template:
     metadata:
+      {{- if .Values.shardOf }}
+      labels:
+        {{- include "rendezvous.nodeLabels" . | nindent 8 }}
+        rendezvous/shard-of: {{ .Values.shardOf }}
+      {{- else }}
       labels: *node
+      {{- end }}
       annotations:
         checksum/settings: {{ sha256sum $toml }}
     spec:

@@ -1,0 +1,134 @@
+{{- if and .Values.gateways.enabled (not .Values.shardOf) }}
+{{- if gt (int .Values.gateways.minReplicas) (int .Values.gateways.maxReplicas) }}
+{{- fail "gateways.minReplicas: must not be above gateways.maxReplicas" }}
+{{- end }}
+{{- $name := printf "%s-gateway" .Release.Name }}
+{{- $labels := merge (dict "app.kubernetes.io/component" "gateway") (include "rendezvous.labels" . | fromYaml) | toJson }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+spec:
+  # No `replicas`: an upgrade would undo what the autoscaler has chosen.
+  selector: {matchLabels: {{ $labels }}}
+  template:
+    metadata:
+      labels: {{ $labels }}
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext: {{- include "rendezvous.podSecurity" . | nindent 8 }}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {{ $labels }}}
+      containers:
+        - name: gateway
+          image: {{ include "rendezvous.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "rendezvous.command" "gateway --grpc-address $any:7600 --http-address $any:7601" | nindent 10 }}
+          securityContext: {{- include "rendezvous.containerSecurity" . | nindent 12 }}
+          env:
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - {name: RENDEZVOUS_ENDPOINTS, value: "{{ include "rendezvous.endpoints" . }}"}
+            - {name: RENDEZVOUS_REGION, value: {{ quote .Values.region }}}
+            {{- if .Values.tls.secretName }}
+            - {name: RENDEZVOUS_GRPC_TLS_CLIENT_CA, value: /etc/rendezvous/tls/ca.pem}
+            - {name: RENDEZVOUS_GRPC_TLS_CERT, value: /etc/rendezvous/tls/gateway.pem}
+            - {name: RENDEZVOUS_GRPC_TLS_KEY, value: /etc/rendezvous/tls/gateway-key.pem}
+            {{- else }}
+            - {name: RENDEZVOUS_INSECURE, value: "true"}
+            {{- end }}
+          ports:
+            - {name: grpc, containerPort: 7600}
+            - {name: http, containerPort: 7601}
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          # The Service needs a moment to stop sending new connections.
+          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
+          resources: {{- toYaml .Values.gateways.resources | nindent 12 }}
+          {{- if .Values.tls.secretName }}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/rendezvous/tls}
+      volumes:
+        - name: tls
+          secret:
+            secretName: {{ .Values.tls.secretName }}
+            defaultMode: 0440
+            items:
+              - {key: ca.pem, path: ca.pem}
+              - {key: gateway.pem, path: gateway.pem}
+              - {key: gateway-key.pem, path: gateway-key.pem}
+          {{- end }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
+  minReplicas: {{ .Values.gateways.minReplicas }}
+  maxReplicas: {{ .Values.gateways.maxReplicas }}
+  metrics:
+    # A gateway cannot use much more than one core, whatever its pod requests.
+    - type: Resource
+      resource:
+        name: cpu
+        target: {type: AverageValue, averageValue: {{ mul 10 .Values.gateways.corePercent }}m}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+spec:
+  selector: {{ $labels }}
+  ports:
+    - {name: grpc, port: 7600, targetPort: grpc}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {{ $labels }}}
+{{- if .Values.networkPolicy.enabled }}
+---
+# Gateways admit the same clients as the nodes.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rendezvous.labels" . | nindent 4 }}
+spec:
+  podSelector: {matchLabels: {{ $labels }}}
+  policyTypes: [Ingress]
+  ingress:
+    {{- range $port, $peers := dict "grpc" .Values.networkPolicy.clients "http" .Values.networkPolicy.http }}
+    - ports: [{port: {{ $port }}}]
+      {{- with $peers }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
+{{- end }}
+{{- end }}

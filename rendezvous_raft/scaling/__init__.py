@@ -1,0 +1,1 @@
+"""Adds and retires shards as the load changes. DESIGN.md explains how."""
