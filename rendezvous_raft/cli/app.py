@@ -83,6 +83,12 @@ COMMANDS = (
         "Run a node, or recover one whose files are damaged.",
     ),
     LazyCommand(
+        "gateway",
+        "rendezvous_raft.cli.gateway:gateway",
+        _RUN,
+        "Run a gateway: it collects the calls of many clients into streams.",
+    ),
+    LazyCommand(
         "monitor",
         "rendezvous_raft.cli.monitor:monitor",
         _RUN,

@@ -109,7 +109,7 @@ CREATE_EPILOG = examples(
     "hosts",
     multiple=True,
     metavar="HOST",
-    help="Host name or address for all members, in addition to localhost. Repeatable.",
+    help="Host name or address for all members and gateways, besides localhost. Repeatable.",
 )
 @click.option(
     "--days",
@@ -160,7 +160,12 @@ def create(
     granted = _checked_role(role, services, regions, has_clients=bool(clients))
     orders += [
         authority.CertificateSpec(
-            "client", _checked("--client", name), role=granted, services=services, regions=regions
+            "client",
+            _checked("--client", name),
+            hosts if granted is ClientRole.GATEWAY else (),
+            role=granted,
+            services=services,
+            regions=regions,
         )
         for name in clients
     ]
@@ -275,7 +280,15 @@ def next_steps(signing: Authority, issued: Sequence[IssuedCertificate]) -> list[
         # A member that is added or renewed takes this setting from the other members.
         if signing.created:
             lines.append('  authorization = "enforce"')
-    if client is not None:
+    if client is not None and client.role == ClientRole.GATEWAY:
+        lines += [
+            "",
+            f"Settings of the gateway {client.name}:",
+            f'  grpc_tls_cert = "{client.certificate.absolute()}"',
+            f'  grpc_tls_key = "{client.key.absolute()}"',
+            f'  grpc_tls_client_ca = "{authority}"',
+        ]
+    elif client is not None:
         lines += [
             "",
             f"To run commands as {client.name}:",

@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -31,6 +31,8 @@ from rendezvous_raft.errors import Unavailable
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import WatchedFiles
+
+Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
 
 STREAM_S_MAX = 3_600.0
 """Longest life of a subscription or watch, so that no stream is without a deadline."""
@@ -113,11 +115,12 @@ class Connection:
         return cast("grpc.UnaryUnaryMultiCallable[Message, AnswerT]", stub)
 
     def open_stream(
-        self, method: Method[AnswerT, ResultT], request: Message
+        self, method: Method[AnswerT, ResultT], request: Message, metadata: Metadata
     ) -> StreamCall[AnswerT]:
         """Opens a subscription or watch."""
         open_call = self.channel.unary_stream(method.path, _serialize, method.answer.FromString)
-        return cast("StreamCall[AnswerT]", open_call(request, timeout=STREAM_S_MAX))
+        call = open_call(request, timeout=STREAM_S_MAX, metadata=metadata or None)
+        return cast("StreamCall[AnswerT]", call)
 
     @contextmanager
     def while_current(self, stream: StreamCall[Message]) -> Generator[None]:
@@ -152,8 +155,12 @@ class Connections:
     """The connections of one process. Thread-safe."""
 
     def __init__(
-        self, open_channel: Callable[[str], grpc.Channel], files: WatchedFiles | None = None
+        self,
+        open_channel: Callable[[str], grpc.Channel],
+        files: WatchedFiles | None = None,
+        metadata: Metadata = (),
     ) -> None:
+        self.metadata = metadata
         self._open_channel = open_channel
         self._files = files
         self.reloaded_at = -math.inf
@@ -323,7 +330,8 @@ class _Link:
             open_call = self._connection.channel.stream_stream(
                 EXECUTE_PATH, _serialize, pb.ExecuteResponse.FromString
             )
-            return cast("StreamCall[pb.ExecuteResponse]", open_call(batches, timeout=timeout_s))
+            call = open_call(batches, timeout=timeout_s, metadata=self._connections.metadata)
+            return cast("StreamCall[pb.ExecuteResponse]", call)
         except BaseException:
             self.execute_ended()
             raise

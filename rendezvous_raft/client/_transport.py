@@ -27,7 +27,13 @@ from google.protobuf.message import Message
 
 from rendezvous_raft.client import background
 from rendezvous_raft.client._calls import SAVE_SNAPSHOT, AnswerT, Call, Method, ResultT
-from rendezvous_raft.client._connections import STREAM_S_MAX, Connection, Connections, not_sent
+from rendezvous_raft.client._connections import (
+    STREAM_S_MAX,
+    Connection,
+    Connections,
+    Metadata,
+    not_sent,
+)
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
 from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
 from rendezvous_raft.client._pipeline import Item, Pipeline
@@ -100,6 +106,8 @@ class Transport:
     """What both transports have in common."""
 
     _files: WatchedFiles | None = None
+    metadata: Metadata = ()
+    """What a relay adds to each gRPC call. Set it before the first one."""
 
     def __init__(
         self, credentials: grpc.ChannelCredentials | ClientTlsFiles | None, *, pipeline: bool
@@ -125,7 +133,7 @@ class Transport:
         pid = os.getpid()
         connections = self._by_process.get(pid)
         if connections is None:
-            new = Connections(self._open_channel, self._files)
+            new = Connections(self._open_channel, self._files, self.metadata)
             connections = self._by_process.setdefault(pid, new)
             weakref.finalize(self, connections.abandon, pid).atexit = False
             if self.closed:
@@ -171,7 +179,7 @@ class Transport:
         self, connection: Connection, method: Method[AnswerT, ResultT], request: Message
     ) -> StreamCall[AnswerT]:
         try:
-            return connection.open_stream(method, request)
+            return connection.open_stream(method, request, self.metadata)
         except ValueError:
             self._raise_if_closed()
             raise
@@ -247,7 +255,8 @@ class AsyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
-            return await result_of(stub.future(call.request, timeout=timeout_s))
+            sent = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
+            return await result_of(sent)
 
     async def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message

@@ -74,7 +74,7 @@ def run_node(
     configure_logs(level=config.log_level, style=config.log_format)
     descriptors.set_limit()
     announce = _banner_for(config) if on_ready is None else on_ready
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_serve(config, announce, patience_s))
 
 
@@ -298,7 +298,8 @@ def _banner_for(config: NodeConfig) -> Callable[[ReadyNotice], None]:
     return show
 
 
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+    """Returns what makes the fastest event loop that is installed."""
     try:
         import uvloop  # noqa: PLC0415  not available on every platform
     except ImportError:

@@ -67,7 +67,7 @@ class CertificateSpec:
     kind: Literal["member", "client"]
     name: str
     hosts: tuple[str, ...] = ()
-    """Names and addresses at which others reach a member. `LOCAL_HOSTS` are added."""
+    """Names and addresses at which others reach a member or a gateway. `LOCAL_HOSTS` are added."""
     role: ClientRole | None = None
     """The role of a client. Nodes that enforce roles refuse a client without one."""
     services: tuple[str, ...] = ()
@@ -288,10 +288,10 @@ class Authority:
         self, spec: CertificateSpec, valid_for: timedelta
     ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
         key = ec.generate_private_key(ec.SECP256R1())
-        is_member = spec.kind == "member"
-        hosts = tuple(dict.fromkeys((*LOCAL_HOSTS, *spec.hosts))) if is_member else spec.hosts
+        serves = spec.kind == "member" or spec.role is ClientRole.GATEWAY
+        hosts = tuple(dict.fromkeys((*LOCAL_HOSTS, *spec.hosts))) if serves else spec.hosts
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if is_member:
+        if serves:
             purposes.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)
         names = [*map(_host, hosts), x509.UniformResourceIdentifier(self._identity(spec))]
         if spec.role is not None:

@@ -42,6 +42,7 @@ class ClientRole(enum.StrEnum):
     MONITOR = "monitor"
     OPERATOR = "operator"
     VIEWER = "viewer"
+    GATEWAY = "gateway"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,8 @@ class ClientIdentity:
     """Name of the authority. A serial number is unique only for one authority."""
     problem: str = ""
     """Why the certificate has no role. Empty if it has one."""
+    may_forward: bool = False
+    """Whether the owner is a gateway or a member, which pass on the calls of others."""
 
 
 def identify(pem_or_der: bytes, cluster_id: str) -> ClientIdentity:
@@ -85,6 +88,8 @@ def identity_of(certificate: Certificate, cluster_id: str | None) -> ClientIdent
     role: ClientRole | None = None
     services = regions = frozenset[str]()
     problem = ""
+    owner = _IDENTITY.fullmatch(name) if len(owners) == 1 else None
+    is_member = owner is not None and owner.group(1, 2) == (cluster_id, "member")
     try:
         cluster_id, name = _client_named(owners, cluster_id)
         role, services, regions = _role_in(certificate.identities, cluster_id)
@@ -99,6 +104,7 @@ def identity_of(certificate: Certificate, cluster_id: str | None) -> ClientIdent
         not_after=certificate.not_after,
         issuer=certificate.issuer,
         problem=problem,
+        may_forward=is_member or role is ClientRole.GATEWAY,
     )
 
 

@@ -23,6 +23,7 @@ SPECS = [
     CertificateSpec("client", "roleless"),
     CertificateSpec("client", "client", role=ClientRole.CLIENT),
     CertificateSpec("client", "client-2", role=ClientRole.CLIENT),
+    CertificateSpec("client", "gateway", role=ClientRole.GATEWAY),
     CertificateSpec("client", "viewer", role=ClientRole.VIEWER),
     CertificateSpec("client", "operator", role=ClientRole.OPERATOR),
     *(

@@ -70,6 +70,7 @@ class Access:
         self._cluster_id = cluster_id
         self._compat = compat
         self._cached = lru_cache(CERTIFICATES_CACHED_MAX)(self._identify)
+        self._through = lru_cache(CERTIFICATES_CACHED_MAX)(Caller.through)
 
     def check(
         self, certificate: bytes | None, permission: Permission, *, action: str, peer: str = ""
@@ -104,6 +105,20 @@ class Access:
     def caller(self, certificate: bytes | None, *, is_compat: bool = False) -> Caller:
         """Returns who has this certificate. Each certificate is parsed only once."""
         return self._cached(certificate, is_compat)
+
+    def caller_behind(self, via: Caller, certificate: bytes, *, action: str, peer: str) -> Caller:
+        """Returns the caller in whose name a gateway or a node calls.
+
+        Raises:
+            PermissionDenied: with `enforce`, `via` is neither. Otherwise it then calls as itself.
+        """
+        if via.identity is None or not via.identity.may_forward:
+            needed = "gateway to call in the name of others"
+            if refusal := self.deny(via, needed, action=action, peer=peer):
+                raise refusal
+            return via
+        caller = self.caller(certificate or None)
+        return caller if caller is _UNREADABLE else self._through(caller, via)
 
     def _identify(self, certificate: bytes | None, is_compat: bool) -> Caller:  # noqa: FBT001
         try:
@@ -185,6 +200,8 @@ class Access:
 
     def _invalidity(self, caller: Caller) -> Unauthenticated | None:
         identity, revoked = caller.identity, self._revoked
+        if caller.via is not None and (error := self._invalidity(caller.via)):
+            return error
         if caller is _UNREADABLE and revoked is not None:
             cause = "unreadable"
         elif identity is None or not self._checks_validity:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rendezvous_raft.tls.identity import ClientIdentity, ClientRole
 
@@ -37,7 +37,7 @@ class Permission(enum.StrEnum):
 _CLIENT, _MONITOR = ClientRole.CLIENT, ClientRole.MONITOR
 _OPERATOR, _VIEWER = ClientRole.OPERATOR, ClientRole.VIEWER
 ROLES_WITH: dict[Permission, tuple[ClientRole, ...]] = {
-    Permission.CONNECT: (_CLIENT, _MONITOR, _VIEWER, _OPERATOR),
+    Permission.CONNECT: (_CLIENT, _MONITOR, _VIEWER, _OPERATOR, ClientRole.GATEWAY),
     Permission.REGISTER: (_CLIENT, _OPERATOR),
     Permission.CLOSE: (_CLIENT, _MONITOR, _OPERATOR),
     Permission.WAIT: (_CLIENT, _OPERATOR),
@@ -65,6 +65,8 @@ class Caller:
     """Unix time."""
     description: str
     """Who the caller is and which role it has, for the message of a refusal."""
+    via: Caller | None = None
+    """The gateway or node that has passed the call on."""
 
     @classmethod
     def of(cls, identity: ClientIdentity | None) -> Caller:
@@ -91,6 +93,15 @@ class Caller:
             permissions=frozenset(p for p, some in ROLES_WITH.items() if set(some) & set(roles)),
             expires_at_s=identity.not_after.timestamp() if identity else math.inf,
             description=_describe(identity, roles, services, regions),
+        )
+
+    def through(self, via: Caller) -> Caller:
+        """Returns this caller behind a gateway or a node. Nobody administers a cluster that way."""
+        return replace(
+            self,
+            permissions=self.permissions - {Permission.ADMINISTER},
+            description=f"{self.description}, and calls through {via.name:.80}",
+            via=via,
         )
 
     def monitors(self, service: str, region: str) -> bool:

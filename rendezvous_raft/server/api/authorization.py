@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from rendezvous_raft.server.api.rpcs import Behaviour, Call, Context, Method, Rpc
     from rendezvous_raft.types import Revision
 
+CALLER_KEY = "rendezvous-caller-bin"
+"""Metadata of a forwarded call: the certificate of its caller. Empty: the caller has none."""
+
 
 class Authorizer:
     """Applies the rules of `access/rules.py` to methods."""
@@ -124,8 +127,18 @@ class Authorizer:
 
 
 def _identify(access: Access, context: Context, action: str, *, is_compat: bool) -> Permit:
-    certificate = next(iter(context.auth_context().get("x509_pem_cert", ())), None)
-    return Permit(access, access.caller(certificate, is_compat=is_compat), context.peer(), action)
+    caller = access.caller(peer_certificate(context) or None, is_compat=is_compat)
+    peer = context.peer()
+    for key, value in context.invocation_metadata() or ():
+        if key == CALLER_KEY and isinstance(value, bytes):
+            caller = access.caller_behind(caller, value, action=action, peer=peer)
+            break
+    return Permit(access, caller, peer, action)
+
+
+def peer_certificate(context: Context) -> bytes:
+    """Returns the certificate that TLS has verified. Empty: there is none."""
+    return next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
 
 
 def _permit_of(call: Call) -> Permit:

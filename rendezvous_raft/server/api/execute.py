@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from rendezvous_raft.errors import Unauthenticated
-    from rendezvous_raft.node.node import Node
+    from rendezvous_raft.limits import NodeLimits
+    from rendezvous_raft.node.ports import Clock
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import CallCounters, ServerMetrics
     from rendezvous_raft.server.api.drain import DrainSignal
@@ -85,7 +86,10 @@ class ExecuteMethod:
 
     Args:
         rpcs: the methods that an item can name, by their names in the proto.
-        node: has the limits and the clock, and delays writes.
+        limits: those of the node.
+        clock: measures the deadlines.
+        hurry: ends the delay of writes.
+        delay_s: returns that delay.
         reporter: explains failed items.
         drain: ends the streams when the node shuts down.
         metrics: counts each item that ends like a call of its method.
@@ -95,12 +99,18 @@ class ExecuteMethod:
         self,
         rpcs: dict[str, Rpc],
         *,
-        node: Node,
+        limits: NodeLimits,
+        clock: Clock,
+        hurry: Callable[[], None],
+        delay_s: Callable[[], float],
         reporter: FailureReporter,
         drain: DrainSignal,
         metrics: ServerMetrics | None = None,
     ) -> None:
-        self.node = node
+        self.limits = limits
+        self.clock = clock
+        self.hurry = hurry
+        self.delay_s = delay_s
         self.reporter = reporter
         self.drain = drain
         self.orphans: set[asyncio.Future[Any]] = set()
@@ -130,7 +140,7 @@ class ExecuteStream:
     def __init__(self, method: ExecuteMethod, call: Call) -> None:
         self._method = method
         self._call = call
-        self._weight_max = method.node.limits.execute_items_in_flight_max
+        self._weight_max = method.limits.execute_items_in_flight_max
         self._running: dict[_Item, None] = {}
         self._by_sequence: dict[int, _Item] = {}
         """The running items. A client that uses a number twice can only cancel the later item."""
@@ -197,7 +207,6 @@ class ExecuteStream:
         await asyncio.gather(*cancelled, return_exceptions=True)
 
     async def _read(self, batches: AsyncIterator[pb.ExecuteRequest]) -> None:
-        node = self._method.node
         async for batch in batches:
             if batch is MALFORMED:
                 raise InvalidArgument("a batch cannot be parsed")
@@ -208,13 +217,13 @@ class ExecuteStream:
             for sequence in batch.cancelled:
                 self._cancel(sequence)
             if batch.hurry:
-                node.urgency.hurry()
+                self._method.hurry()
             timeout_s, refusal = 0.0, None
             try:
                 timeout_s = duration_s(batch.timeout, "timeout") or math.inf
             except InvalidArgument as fault:
                 refusal = self._method.reporter.for_client(fault, method="Execute")
-            now_s = node.clock.monotonic_s()
+            now_s = self._method.clock.monotonic_s()
             for item in batch.items:
                 while self._weight >= self._weight_max:
                     self._room.clear()
@@ -348,7 +357,7 @@ class ExecuteStream:
     async def _send_finished(self) -> None:
         finished, self._finished = self._finished, []
         for results in finished:
-            results.response.delay_ms = round(self._method.node.replicator.delay_s * 1000)
+            results.response.delay_ms = round(self._method.delay_s() * 1000)
             await self._call.write(results.response)
             self._weight -= results.weight
             self._room.set()

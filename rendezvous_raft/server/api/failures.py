@@ -57,7 +57,7 @@ def status_of(error: errors.RendezvousError) -> grpc.StatusCode:
 class _Hints(NamedTuple):
     """What the node knows that helps a client to retry."""
 
-    revision: int
+    revision: int | None
     cluster_identity: str
     leader: str | None
     leader_address: str
@@ -68,12 +68,12 @@ class FailureReporter:
     """Tells clients what went wrong and which node leads."""
 
     def __init__(
-        self, *, status: Callable[[], ClusterStatus], logger: FilteringBoundLogger
+        self, *, status: Callable[[], ClusterStatus] | None, logger: FilteringBoundLogger
     ) -> None:
         """Keeps what the reports need.
 
         Args:
-            status: returns what the node knows of its cluster, for the hints.
+            status: returns what the node knows of its cluster, for the hints. None: a gateway.
             logger: receives the errors that are bugs of Rendezvous.
         """
         self._status = status
@@ -107,8 +107,9 @@ class FailureReporter:
             ("rendezvous-code", error.code),
             ("rendezvous-definite", _flag(error.definite)),
             ("rendezvous-retryable", _flag(error.retryable)),
-            ("rendezvous-revision", str(hints.revision)),
         ]
+        if hints.revision is not None:
+            metadata.append(("rendezvous-revision", str(hints.revision)))
         if hints.cluster_identity:
             metadata.append(("rendezvous-cluster-identity", hints.cluster_identity))
         if hints.leader:
@@ -121,7 +122,8 @@ class FailureReporter:
         """Returns the same for one item of a stream, which has no trailing metadata."""
         hints = self._hints(error)
         failure = to_failure(error)
-        failure.details["revision"] = str(hints.revision)
+        if hints.revision is not None:
+            failure.details["revision"] = str(hints.revision)
         if hints.cluster_identity:
             failure.details["cluster_identity"] = hints.cluster_identity
         leader = hints.leader_address or hints.leader
@@ -130,6 +132,8 @@ class FailureReporter:
         return failure
 
     def _hints(self, error: errors.RendezvousError) -> _Hints:
+        if self._status is None:
+            return _Hints(error.revision, error.cluster_identity, None, "")
         status = self._status()
         leader = error.leader or status.leader
         addresses = (

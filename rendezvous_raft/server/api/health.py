@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc
 from grpc_health.v1 import health_pb2
@@ -144,12 +144,18 @@ def _reason(text: str | None) -> str:
     return "ok" if text is None else text
 
 
+class Readiness(Protocol):
+    """The checks of a node or a gateway."""
+
+    def ready(self) -> HealthReport:
+        """Checks whether the process can serve clients."""
+        ...
+
+
 class HealthService:
     """`grpc.health.v1.Health`. Runs the checks for each call, so its answers are never stale."""
 
-    def __init__(
-        self, checks: HealthChecks, *, services: Collection[str], drain: DrainSignal
-    ) -> None:
+    def __init__(self, checks: Readiness, *, services: Collection[str], drain: DrainSignal) -> None:
         self._checks = checks
         self._services = frozenset({"", *services})
         self._drain = drain

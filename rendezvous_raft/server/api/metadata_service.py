@@ -83,7 +83,16 @@ def rpcs(
         name: authorizer.item(rpc, DESCRIPTOR.full_name, name) if authorizer else rpc
         for name, rpc in pipelined.items()
     }
-    execute = ExecuteMethod(items, node=node, reporter=reporter, drain=drain, metrics=metrics)
+    execute = ExecuteMethod(
+        items,
+        limits=node.limits,
+        clock=node.clock,
+        hurry=lambda: node.urgency.hurry(),
+        delay_s=lambda: node.replicator.delay_s,
+        reporter=reporter,
+        drain=drain,
+        metrics=metrics,
+    )
     return {
         **pipelined,
         "Execute": Rpc(execute.execute, math.inf),

@@ -13,7 +13,7 @@ import hashlib
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -29,8 +29,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
-    from rendezvous_raft.node.node import Node
-    from rendezvous_raft.node.ports import IdSource
+    from rendezvous_raft.node.ports import Clock, IdSource
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import ServerMetrics
     from rendezvous_raft.server.access.permits import Permit
@@ -80,13 +79,27 @@ Guard: TypeAlias = Callable[[Rpc, str, str, Callable[[Method], Method] | None], 
 """`Authorizer.call`."""
 
 
+class Host(Protocol):
+    """A node or a gateway."""
+
+    @property
+    def clock(self) -> Clock:
+        """Measures the deadlines."""
+        ...
+
+    @property
+    def ids(self) -> IdSource:
+        """Issues the ids that clients leave empty."""
+        ...
+
+
 class RpcHandlers:
     """Makes the gRPC handlers of services."""
 
     def __init__(
         self,
         *,
-        node: Node,
+        node: Host,
         metrics: ServerMetrics,
         reporter: FailureReporter,
         guard: Guard | None = None,

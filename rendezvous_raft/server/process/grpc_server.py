@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.server.api.rpcs import Context, PlainGuard
+    from rendezvous_raft.server.gateway.settings import GatewayConfig
     from rendezvous_raft.tls.credentials import Credentials, LoadedCredentials
 
 METADATA_BYTES_MAX = 16 * 1024
@@ -25,12 +26,13 @@ HANDSHAKE_TIMEOUT_MS = 5_000
 
 
 async def create_grpc_server(
-    config: NodeConfig,
+    config: NodeConfig | GatewayConfig,
     credentials: Credentials | None,
     *,
     bind: Address,
     setting: str = "grpc_address",
     connections_max: int,
+    options: Sequence[tuple[str, int]] = (),
 ) -> tuple[grpc.aio.Server, Address]:
     """Returns a server that is bound but not started, and the address that it listens on.
 
@@ -40,11 +42,12 @@ async def create_grpc_server(
         bind: the address to listen on; port 0 stands for any free port.
         setting: the name of the setting with this address, for the error message.
         connections_max: how many connections to accept; gRPC closes the others at once.
+        options: more options of gRPC.
 
     Raises:
         OSError: the address is in use, or this machine does not have it.
     """
-    server = grpc.aio.server(options=server_options(config, connections_max))
+    server = grpc.aio.server(options=[*server_options(config, connections_max), *options])
     try:
         port = _add_port(server, bind, credentials, setting)
     except BaseException:
@@ -74,7 +77,9 @@ async def release_port(server: grpc.aio.Server) -> None:
     await server.stop(None)
 
 
-def server_options(config: NodeConfig, connections_max: int) -> Sequence[tuple[str, int]]:
+def server_options(
+    config: NodeConfig | GatewayConfig, connections_max: int
+) -> Sequence[tuple[str, int]]:
     """Returns the gRPC options: limits on what clients may send, and keep-alive pings."""
     return (
         ("grpc.max_allowed_incoming_connections", connections_max),

@@ -19,13 +19,14 @@ from rendezvous_raft.server.access.quotas import Quota, Quotas
 from rendezvous_raft.server.access.roles import Caller
 from rendezvous_raft.tls.certificates import Certificate, CertificateError, member_named
 from rendezvous_raft.tls.credentials import CredentialFiles, CredentialObserver, Credentials
-from rendezvous_raft.tls.identity import ClientRole
+from rendezvous_raft.tls.identity import ClientRole, identity_of
 
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
     from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.observability.metrics import SecurityMetrics
+    from rendezvous_raft.server.gateway.settings import GatewayConfig
     from rendezvous_raft.tls.revocation import Revocations
 
 
@@ -147,7 +148,10 @@ def _audit_log(
 
 
 def client_credentials(
-    config: NodeConfig, metrics: SecurityMetrics, logger: FilteringBoundLogger
+    config: NodeConfig | GatewayConfig,
+    metrics: SecurityMetrics,
+    logger: FilteringBoundLogger,
+    check: Callable[[Certificate], None] = lambda _certificate: None,
 ) -> Credentials | None:
     """Returns the credentials for connections with clients, or None for plain text.
 
@@ -159,10 +163,19 @@ def client_credentials(
         "grpc_tls_key": config.grpc_tls_key,
         "grpc_tls_client_ca": config.grpc_tls_client_ca,
     }
-    found = _open(paths, CredentialReports("grpc", logger), lambda _certificate: None)
+    found = _open(paths, CredentialReports("grpc", logger), check)
     if found is not None:
         metrics.watch_expiry("grpc", found.expires_at_s)
     return found
+
+
+def check_gateway(certificate: Certificate) -> None:
+    """Raises `ValueError` for any role but `gateway`: an older node would grant it to callers."""
+    if identity_of(certificate, None).role is not ClientRole.GATEWAY:
+        raise ValueError(
+            "the certificate lacks the role gateway; create one with `rendezvous cert create"
+            " --client NAME --role gateway --host HOST`"
+        )
 
 
 def member_credentials(

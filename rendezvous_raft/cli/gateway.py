@@ -1,0 +1,99 @@
+"""`rendezvous gateway`: runs a gateway."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from rendezvous_raft.cli.server import die_with
+from rendezvous_raft.cli.session import examples, output_options, session_of
+from rendezvous_raft.cli.settings import load, print_settings, setting_option, show_config_option
+
+_FILE = click.Path(dir_okay=False, path_type=Path)
+
+EPILOG = examples(
+    "rendezvous gateway --endpoints 127.0.0.1:7600",
+    "rendezvous gateway --config gateway.toml",
+    more="docs/gateway.md describes the settings, the certificate and the metrics.",
+)
+
+
+@click.command(epilog=EPILOG)
+@click.option(
+    "-c",
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Settings file (TOML). Environment variables override it, and flags override both.",
+)
+@setting_option(
+    "--endpoints",
+    metavar="HOST:PORT,…",
+    help="Nodes of the cluster, nearest first. With shards, those of the home shard.",
+)
+@setting_option("--region", metavar="NAME", help="Prefer the nodes of other shards in this region.")
+@setting_option(
+    "--grpc-address",
+    metavar="HOST:PORT",
+    help="Listen here for clients.  [default: 127.0.0.1:7700]",
+)
+@setting_option(
+    "--http-address",
+    metavar="HOST:PORT",
+    help="Serve health checks and metrics here.  [default: 127.0.0.1:7701]",
+)
+@setting_option(
+    "--insecure/--no-insecure",
+    default=None,
+    help="Allow plain text from other machines.  [default: no-insecure]",
+)
+@setting_option("--grpc-tls-cert", type=_FILE, help="Certificate with the role `gateway`.")
+@setting_option("--grpc-tls-key", type=_FILE, help="Private key of that certificate.")
+@setting_option(
+    "--grpc-tls-client-ca", type=_FILE, help="Authorities that sign for clients and for nodes."
+)
+@setting_option(
+    "--drain-timeout-s",
+    metavar="SECONDS",
+    help="Time for calls in progress to finish at the shutdown.  [default: 10]",
+)
+@setting_option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    help="Least severe messages to log.  [default: info]",
+)
+@setting_option(
+    "--log-format",
+    type=click.Choice(["json", "console"]),
+    help="Log as JSON lines, or as text for people.  [default: json]",
+)
+@show_config_option
+@click.option("--die-with-parent", type=int, metavar="PID", hidden=True)
+@output_options
+@click.pass_context
+def gateway(
+    ctx: click.Context,
+    /,
+    *,
+    config: Path | None,
+    die_with_parent: int | None,
+    show_config: bool,
+    **overrides: object,
+) -> None:
+    """Run a gateway until it receives SIGTERM or SIGINT (Ctrl-C).
+
+    A gateway serves the gRPC API of a node and keeps no state. It collects the calls of many
+    clients into a few streams, which costs the nodes much less than single calls.
+    """
+    session = session_of(ctx)
+    if die_with_parent is not None:
+        die_with(die_with_parent)
+    from rendezvous_raft.server.gateway.settings import GatewayConfig  # noqa: PLC0415 - slow
+
+    settings = load(session, GatewayConfig.load, config, overrides)
+    if show_config:
+        print_settings(session, settings)
+        return
+    from rendezvous_raft.server.gateway.process import run_gateway  # noqa: PLC0415 - slow
+
+    ctx.exit(run_gateway(settings))

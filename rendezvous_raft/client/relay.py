@@ -1,0 +1,95 @@
+"""Sends the messages of other clients on, for gateways and for nodes that forward calls.
+
+A relay uses the connections, the shared stream and the failover of the SDK. It returns the answers
+as they are. Its callers have their own retry policies, so it does not wait for a cluster in
+trouble: when each endpoint has failed once, the error goes back to the caller.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from rendezvous_raft.client import _calls, _pipeline
+from rendezvous_raft.client._answers import seconds_of
+from rendezvous_raft.client._async_client import AsyncClient
+from rendezvous_raft.client._policy import Retries, RetryPolicy
+from rendezvous_raft.errors import DeadlineExceeded, Disconnected, ProposalTimeout, RendezvousError
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from rendezvous_raft.client._connections import Metadata
+    from rendezvous_raft.tls.client_files import ClientTlsFiles
+
+METHODS: dict[str, _calls.Method[Any, Any]] = {
+    method.name: replace(method, convert=lambda answer: answer)
+    for method in vars(_calls).values()
+    if isinstance(method, _calls.Method)
+}
+"""By their names in the protos."""
+
+hurry = _pipeline.hurry
+
+
+class OneRound(Retries):
+    """Tries each endpoint once. Only a call whose attempts time out continues to its deadline."""
+
+    def __init__(self, endpoints: Sequence[str]) -> None:
+        super().__init__(endpoints, RetryPolicy(), chance=secrets.SystemRandom().random)
+
+    def _pause_s(self, rounds: int, error: RendezvousError) -> float:
+        is_slow = isinstance(error, DeadlineExceeded | Disconnected | ProposalTimeout)
+        return super()._pause_s(rounds, error) if is_slow else math.inf
+
+
+class Relay(AsyncClient):
+    """Sends the calls of one caller.
+
+    Args:
+        retries: Knows the endpoints. All relays of a process share it.
+        credentials: Those of this process. None: plain text.
+        metadata: Tells the nodes who the caller is.
+    """
+
+    def __init__(
+        self,
+        retries: Retries,
+        *,
+        credentials: ClientTlsFiles | None,
+        metadata: Metadata,
+    ) -> None:
+        super().__init__(retries.endpoints.names, credentials=credentials)
+        self._retries = retries
+        self._transport.metadata = metadata
+
+    async def send(
+        self, name: str, request: Any, *, timeout_s: float, may_delay: bool = False
+    ) -> Any:
+        """Returns the response to a unary call. A write must have all its ids.
+
+        Raises:
+            RendezvousError: What the node has answered, or why none has.
+        """
+        call = _calls.Call(METHODS[name], request, timeout_s, may_delay=may_delay)
+        # Invalid durations stay as they are, so that the node refuses them.
+        if hasattr(request, "await_registration"):
+            await_s = seconds_of(request.await_registration)
+            call.await_registration_s = await_s if await_s > 0 else None
+        if name == "WaitRequest" and not request.look_once:
+            wait_s = seconds_of(request.timeout) or _calls.WAIT_S_MAX
+            if wait_s > 0:
+                call.wait_s = wait_s
+                call.timeout_s = min(timeout_s, wait_s + _calls.WAIT_MARGIN_S_MAX)
+        return await self._call(call)
+
+    async def receive(self, name: str, request: Message) -> AsyncGenerator[Message]:
+        """Yields the messages of a subscription or a watch, and raises the error that ends it."""
+        async with aclosing(self._stream(METHODS[name], request)) as messages:
+            async for endpoint, message in messages:
+                self._retries.endpoints.succeeded(endpoint)
+                yield message

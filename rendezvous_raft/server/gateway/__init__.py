@@ -1,0 +1,1 @@
+"""The gateway: a process without state that collects the calls of clients into streams."""

@@ -1,0 +1,271 @@
+"""Builds and runs a gateway: the front end of a node, with a `Forwarder` in place of the node."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import platform
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
+
+from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
+from rendezvous_raft.client.relay import OneRound, Relay, hurry
+from rendezvous_raft.config import Address
+from rendezvous_raft.errors import InvalidArgument, RendezvousError
+from rendezvous_raft.limits import CALL_TIMEOUT_CEILING_MS, LIMIT_RANGES, NodeLimits
+from rendezvous_raft.node.system import RandomIds, SystemClock
+from rendezvous_raft.observability.logs import configure_logs, get_logger
+from rendezvous_raft.observability.metrics import (
+    CONTENT_TYPE,
+    MetricsRegistry,
+    SecurityMetrics,
+    ServerMetrics,
+)
+from rendezvous_raft.observability.output import queue_output
+from rendezvous_raft.observability.systemd import SystemdNotifier
+from rendezvous_raft.server import descriptors, main
+from rendezvous_raft.server.api import admin_service, metadata_service
+from rendezvous_raft.server.api.authorization import peer_certificate
+from rendezvous_raft.server.api.drain import DrainSignal
+from rendezvous_raft.server.api.execute import ExecuteMethod
+from rendezvous_raft.server.api.failures import FailureReporter
+from rendezvous_raft.server.api.forwarding import Forwarder
+from rendezvous_raft.server.api.health import CheckResult, HealthReport, HealthService
+from rendezvous_raft.server.api.http import listen
+from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
+from rendezvous_raft.server.build import SERVICES, product_version
+from rendezvous_raft.server.gateway.settings import GatewayConfig, tls_files
+from rendezvous_raft.server.process.grpc_server import create_grpc_server
+from rendezvous_raft.server.process.security import check_gateway, client_credentials
+
+if TYPE_CHECKING:
+    import grpc
+    import grpc.aio
+
+    from rendezvous_raft.server.api.rpcs import Call
+
+CHECK_INTERVAL_S = 1.0
+CHECK_TIMEOUT_S = 10.0
+"""How often the gateway asks the nodes whether they are there, and how long they may take."""
+CONNECTION_AGE_MS = 300_000
+"""After this time, a client is asked to connect again. That gives new gateways their share."""
+ADMIN_METHODS = frozenset({"GetClusterStatus", "ListServices"})
+"""What applications and monitors call of `AdminService`. Operators call the nodes."""
+
+
+class Gateway:
+    """A gateway in this process. Use it only on one event loop.
+
+    Example:
+        gateway = Gateway(GatewayConfig(endpoints=("10.0.1.10:7600",)))
+        await gateway.start()
+        ...
+        await gateway.close()
+    """
+
+    def __init__(self, config: GatewayConfig) -> None:
+        self.clock = SystemClock()
+        self.ids = RandomIds()
+        self.grpc_address = self.http_address = ""
+        """With the ports that `start` has bound."""
+        self._config = config
+        self._logger = get_logger()
+        self._drain = DrainSignal()
+        self._retries = OneRound(config.endpoints)
+        self._problem = "no node has answered yet"
+        self._server: grpc.aio.Server | None = None
+        self._stack = AsyncExitStack()
+        self._registry = registry = MetricsRegistry()
+        registry.add_process()
+        registry.gauge("gateway_info", "Always 1. Marks a process as a gateway.").set(1)
+        self._calls = registry.counter(
+            "gateway_calls", "Calls that the gateway has passed on, by shard.", ["shard"]
+        ).labels("home")
+        self._in_progress = 0
+        registry.gauge(
+            "gateway_calls_in_progress", "Calls that wait for the answer of a node."
+        ).set_function(lambda: self._in_progress)
+
+    async def start(self) -> None:
+        """Starts to serve. Does not wait for the nodes.
+
+        Raises:
+            OSError: an address is in use, or a certificate cannot be used.
+        """
+        config, security = self._config, SecurityMetrics(self._registry)
+        credentials = client_credentials(config, security, self._logger, check_gateway)
+        files, bind = tls_files(config), Address.parse(config.grpc_address)
+        async with AsyncExitStack() as stack:
+            await self._serve_http(stack)
+            forwarder = Forwarder(
+                self._retries,
+                credentials=files,
+                caller_of=peer_certificate if files else lambda _context: b"",
+                drain=self._drain,
+            )
+            stack.push_async_callback(forwarder.close)
+            own = await stack.enter_async_context(
+                Relay(self._retries, credentials=files, metadata=())
+            )
+            server, address = await create_grpc_server(
+                config,
+                credentials,
+                bind=bind,
+                connections_max=descriptors.grpc_connections_max([bind]),
+                options=[("grpc.max_connection_age_ms", CONNECTION_AGE_MS)],
+            )
+            server.add_generic_rpc_handlers(self._handlers(forwarder))
+            await server.start()
+            stack.push_async_callback(server.stop, None)
+            checks = asyncio.create_task(self._check_nodes(own))
+            stack.push_async_callback(asyncio.wait, [checks])
+            stack.callback(checks.cancel)
+            self._server, self.grpc_address, self._stack = server, str(address), stack.pop_all()
+        self._logger.info("gateway_started", **self._facts())
+
+    async def close(self, *, at_once: bool = False) -> None:
+        """Refuses new calls, ends waits and streams, and lets the other calls finish."""
+        self._drain.give()
+        if self._server is not None:
+            await self._server.stop(None if at_once else self._config.drain_timeout_s)
+        await self._stack.aclose()
+
+    def ready(self) -> HealthReport:
+        """Checks whether the gateway can serve clients."""
+        is_draining = self._drain.given
+        return HealthReport(
+            (
+                CheckResult("nodes", not self._problem, self._problem or "ok"),
+                CheckResult("drain", not is_draining, "shutting down" if is_draining else "ok"),
+            )
+        )
+
+    def _handlers(self, forwarder: Forwarder) -> list[grpc.GenericRpcHandler]:
+        metrics = ServerMetrics(
+            self._registry, version=product_version(), python=platform.python_version()
+        )
+        reporter = FailureReporter(status=None, logger=self._logger)
+        handlers = RpcHandlers(node=self, metrics=metrics, reporter=reporter)
+
+        async def unary(name: str, request: Any, call: Call) -> Any:
+            self._calls.inc()
+            self._in_progress += 1
+            try:
+                return await forwarder.unary(name, request, call)
+            finally:
+                self._in_progress -= 1
+
+        # The nodes apply their own limits, so these are the most that their settings allow.
+        call_s = CALL_TIMEOUT_CEILING_MS / 1000
+        wait_s = LIMIT_RANGES["wait_timeout_ms_max"][1] / 1000 + WAIT_MARGIN_S
+        rpcs = {
+            name: Rpc(partial(forwarder.stream, name), math.inf)
+            if method.server_streaming
+            else Rpc(partial(unary, name), wait_s if name == "WaitRequest" else call_s)
+            for name, method in metadata_service.DESCRIPTOR.methods_by_name.items()
+        }
+        execute = ExecuteMethod(
+            rpcs,
+            limits=NodeLimits(),
+            clock=self.clock,
+            hurry=hurry,
+            delay_s=lambda: 0.0,
+            reporter=reporter,
+            drain=self._drain,
+            metrics=metrics,
+        )
+        rpcs["Execute"] = Rpc(execute.execute, math.inf)
+        admin_rpcs = {
+            name: Rpc(partial(unary if name in ADMIN_METHODS else _refuse, name), call_s)
+            for name in admin_service.DESCRIPTOR.methods_by_name
+        }
+        health = HealthService(self, services=SERVICES, drain=self._drain)
+        return [
+            handlers.for_service(metadata_service.DESCRIPTOR, rpcs),
+            handlers.for_service(admin_service.DESCRIPTOR, admin_rpcs),
+            health.handler(lambda behaviour, _service, _name: behaviour),
+        ]
+
+    async def _check_nodes(self, relay: Relay) -> None:
+        while True:
+            problem = ""
+            try:
+                await relay.send(
+                    "ListServices", admin.ListServicesRequest(), timeout_s=CHECK_TIMEOUT_S
+                )
+            except RendezvousError as error:
+                problem = str(error)
+            if problem and problem != self._problem:
+                self._logger.warning("gateway_not_ready", reason=problem)
+            self._problem = problem
+            await asyncio.sleep(CHECK_INTERVAL_S)
+
+    def _facts(self) -> dict[str, object]:
+        addresses = {"grpc_address": self.grpc_address, "http_address": self.http_address}
+        return {**addresses, "version": product_version(), "pid": os.getpid()}
+
+    async def _serve_http(self, stack: AsyncExitStack) -> None:
+        async def page(request: web.Request) -> web.Response:
+            match request.path:
+                case "/readyz":
+                    report = self.ready()
+                    return web.Response(text=f"{report}\n", status=200 if report.ok else 503)
+                case "/metrics":
+                    body = self._registry.render()
+                    return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
+                case "/statusz":
+                    return web.json_response(self._facts())
+                case _:
+                    return web.Response(text="ok\n")
+
+        application = web.Application(client_max_size=1024)
+        for path in ("/livez", "/readyz", "/metrics", "/statusz"):
+            application.router.add_get(path, page)
+        bind = Address.parse(self._config.http_address)
+        listener = stack.enter_context(listen(bind))
+        self.http_address = str(Address(bind.host, listener.getsockname()[1]))
+        runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+        await runner.setup()
+        stack.push_async_callback(runner.cleanup)
+        await web.SockSite(runner, listener).start()
+
+
+async def _refuse(name: str, _request: object, _call: Call) -> None:
+    raise InvalidArgument.for_field(
+        "endpoints", f"this is a gateway, which does not pass on {name}; call a node"
+    )
+
+
+def run_gateway(config: GatewayConfig) -> int:
+    """Runs a gateway until SIGTERM or SIGINT. Returns the exit status, as `run_node` does."""
+    queue_output()
+    configure_logs(level=config.log_level, style=config.log_format)
+    descriptors.set_limit()
+    with asyncio.Runner(loop_factory=main.loop_factory()) as runner:
+        return runner.run(_serve(Gateway(config)))
+
+
+async def _serve(gateway: Gateway) -> int:
+    logger, systemd = get_logger(), SystemdNotifier()
+    with main.StopSignals() as signals:
+        try:
+            await gateway.start()
+        except OSError as error:
+            logger.error("gateway_failed_to_start", reason=str(error))  # noqa: TRY400  no bug
+            return main.EXIT_BLOCKED
+        systemd.started(lambda: True)
+        await signals.first.wait()
+        systemd.stopping()
+        logger.info("gateway_draining")
+        closing = asyncio.create_task(gateway.close())
+        hurrying = asyncio.create_task(signals.second.wait())
+        await asyncio.wait({closing, hurrying}, return_when=asyncio.FIRST_COMPLETED)
+        hurrying.cancel()
+        await gateway.close(at_once=True)
+        await closing
+    logger.info("gateway_stopped")
+    return main.EXIT_OK

@@ -1,0 +1,88 @@
+"""Real nodes and gateways in this process, on loopback ports."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+
+import aiohttp
+import grpc
+import pytest
+
+from rendezvous_raft import AsyncClient
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
+from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.server.build import build_server
+from rendezvous_raft.server.gateway.process import Gateway
+from rendezvous_raft.server.gateway.settings import GatewayConfig
+
+ANY_PORTS = {"grpc_address": "127.0.0.1:0", "http_address": "127.0.0.1:0"}
+
+
+async def until(condition, timeout_s=30):
+    async with asyncio.timeout(timeout_s):
+        while not (await met if inspect.isawaitable(met := condition()) else met):
+            await asyncio.sleep(0.005)  # tidy: allow sleeping-tests: polls a real node
+
+
+async def failure_of(call):
+    """Returns the status, the message and the trailing metadata of a call that fails."""
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await call
+    error = raised.value
+    return error.code(), error.details(), dict(tuple(error.trailing_metadata()))
+
+
+async def page(process, path):
+    url = f"http://{process.http_address}{path}"
+    async with aiohttp.ClientSession() as http, http.get(url) as response:
+        return response.status, await response.text()
+
+
+async def metric(process, name, having=""):
+    """Returns the sum of the samples whose labels contain a text."""
+    _, text = await page(process, "/metrics")
+    samples = re.findall(rf"^rendezvous_{name}(\{{.*\}})? (\S+)$", text, re.MULTILINE)
+    return sum(float(value) for labels, value in samples if having in labels)
+
+
+def registration(request_id="", branch_id=""):
+    branch = pb.BranchSpec(branch_id=branch_id, service="posts", regions=["eu"])
+    return pb.RegisterBranchRequest(request_id=request_id, branch=branch)
+
+
+def waits_at(server):
+    return server.node.statistics().waits_in_progress
+
+
+class World:
+    def __init__(self, stack):
+        self.stack = stack
+
+    async def node(self, **settings):
+        server = await build_server(NodeConfig(**ANY_PORTS | settings, drain_timeout_s=0))
+        await server.start()
+        self.stack.push_async_callback(server.close)
+        await server.node.keep_house()
+        await until(lambda: server.node.replicator.state.state.past is not None)
+        return server
+
+    async def gateway(self, *nodes):
+        endpoints = tuple(node.grpc_address for node in nodes)
+        gateway = Gateway(GatewayConfig(endpoints=endpoints, **ANY_PORTS))
+        await gateway.start()
+        self.stack.push_async_callback(gateway.close, at_once=True)
+        return gateway
+
+    def stub(self, process):
+        """Returns a client without the SDK, as Go or Java has one."""
+        channel = grpc.aio.insecure_channel(process.grpc_address)
+        self.stack.push_async_callback(channel.close)
+        return MetadataServiceStub(channel)
+
+    def sdk(self, process, **options):
+        client = AsyncClient(process.grpc_address, region="eu", **options)
+        self.stack.push_async_callback(client.close)
+        return client
