@@ -20,6 +20,7 @@
     │  ├─ NoLeader                    no_leader
     │  ├─ NotReady                    not_ready
     │  ├─ Draining                    draining
+    │  ├─ WrongShard                  wrong_shard
     │  └─ ReadOnly                    read_only
     ├─ OutcomeUnknown                 unknown          NO        yes        UNKNOWN
     │  ├─ ProposalTimeout             proposal_timeout
@@ -236,6 +237,15 @@ class Draining(Unavailable):
     """The node is shutting down."""
 
     code = "draining"
+
+
+class WrongShard(Unavailable):
+    """The shard of the node does not hold the request, or is being handed over.
+
+    `details["shard"]` names the shard of the request.
+    """
+
+    code = "wrong_shard"
 
 
 class ReadOnly(Unavailable):

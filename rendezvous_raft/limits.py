@@ -56,6 +56,12 @@ CLOCK_SKEW_MS_MAX = 600_000
 """Difference between the clocks of a writer and a node above which the SDK warns."""
 BAGGAGE_BYTES_MAX = 8_192
 """Bytes of a W3C `baggage` header. Services may drop a larger one."""
+SHARDS_MAX = 64
+"""Shards that have not retired. Every monitor keeps a stream to each."""
+SHARD_ENDPOINTS_MAX = 16
+"""Addresses of one shard in the map."""
+SHARD_NOTE_BYTES_MAX = 4_096
+"""Bytes of the note in which a scaler keeps its state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ def fresh_branches(
         parent_id = new.parent_branch_id
         if parent_id and parent_id not in fresh:
             parent = state.branches.get(parent_id)
-            if parent is None and not was_closed(state, parent_id):
+            if parent is None and not was_closed(state, request_id, parent_id):
                 is_expired = parent_id in state.expired_branches
                 reason = Reason.BRANCH_EXPIRED if is_expired else Reason.PARENT_UNKNOWN
                 return Rejected(reason, parent_id)

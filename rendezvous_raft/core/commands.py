@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from rendezvous_raft.shard_map import Shard, ShardMap
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,
@@ -34,6 +35,8 @@ GROUPS_VERSION = 2
 """The first command version that includes the commands for subscription groups."""
 EVIDENCE_VERSION = 3
 """The first command version that remembers the past, looks up branches and announces names."""
+SHARDS_VERSION = 4
+"""The first command version with shards. Only the first command for shards activates it."""
 
 
 @value
@@ -273,6 +276,56 @@ class ForgetNames:
 
 
 @value
+class PutShard:
+    """Adds a shard to the map or changes it, if the map still has the expected version."""
+
+    command_id: CommandId
+    expected_version: int
+    shard: Shard
+    identity: int
+    """The identity of the proposer's cluster."""
+    at_ms: int
+
+
+@value
+class SetShardNote:
+    """Replaces the note of the scaler, if it is still the expected one."""
+
+    command_id: CommandId
+    expected: str
+    note: str
+
+
+@value
+class CopyShardMap:
+    """Stores a newer copy of the map. The first makes an unused cluster a shard."""
+
+    command_id: CommandId
+    shard_map: ShardMap
+    identity: int
+    """The identity of the proposer's cluster, by which it finds its name in the map."""
+
+
+@value
+class SealShard:
+    """Freezes the requests of a retiring shard for good."""
+
+    command_id: CommandId
+    name: str
+
+
+@value
+class AdoptPart:
+    """Takes over a part of a sealed shard (`hand_over.py`). The last one retires the shard."""
+
+    command_id: CommandId
+    part: bytes
+    identity: int
+    """The identity of the proposer's cluster."""
+    at_ms: int
+
+
+@value
 class ActivateVersion:
     """Allows nodes to propose commands up to this version from now on."""
 
@@ -304,6 +357,11 @@ Command: TypeAlias = (
     | LookUpBranches
     | AnnounceNames
     | ForgetNames
+    | PutShard
+    | SetShardNote
+    | CopyShardMap
+    | SealShard
+    | AdoptPart
     | ActivateVersion
     | Barrier
 )

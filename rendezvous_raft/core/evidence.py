@@ -11,6 +11,7 @@ import enum
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.model import Request, State
 from rendezvous_raft.core.past import Expiry, IdRange, Past, prefix_of, split_branch_id, time_in
+from rendezvous_raft.core.shards import retired_of
 from rendezvous_raft.types import BranchId, RequestId, Service
 
 CLOCK_LEAD_MS_MAX = 1_000
@@ -26,10 +27,14 @@ class Doubt(enum.StrEnum):
     """It may be one of the requests whose outcome the cluster has not kept."""
     BEFORE_CLUSTER = "before_cluster"
     """It wrote before the cluster was founded, restored or upgraded."""
+    SHARD_LOST = "shard_lost"
+    """Its shard was given up without a hand-over."""
 
 
 def doubt_about(state: State, request_id: RequestId) -> Doubt | None:
     """Returns why the state may lack an open branch that was registered in a request (T3)."""
+    if state.sharding and (retired := retired_of(state.sharding, request_id)) and retired.is_lost:
+        return Doubt.SHARD_LOST
     request, past = state.requests.get(request_id), state.past
     if request is not None:
         return Doubt(request.doubt) if request.doubt else None
@@ -61,7 +66,20 @@ def may_revive(state: State, request_id: RequestId) -> bool:
     return state.past is not None and not (number.isdigit() and prefix in state.numbers)
 
 
-def was_closed(state: State, branch_id: BranchId) -> bool:
+def begun_ms(state: State, request_id: RequestId) -> int:
+    """Returns up to when a request may have written where this state could not see it (T6)."""
+    retired = retired_of(state.sharding, request_id)
+    return max(state.past.begun_ms if state.past else 0, retired.begun_ms if retired else 0)
+
+
+def is_behind_horizon(state: State, request_id: RequestId, branch_id: BranchId) -> bool:
+    """Returns whether a branch of the service that is not older was closed long ago (T4)."""
+    prefix, time_ms = split_branch_id(branch_id)
+    horizon_ms = state.past.horizons.get(prefix, 0) if state.past else 0
+    return time_ms <= horizon_ms and begun_ms(state, request_id) < time_ms
+
+
+def was_closed(state: State, request_id: RequestId, branch_id: BranchId) -> bool:
     """Returns whether a branch has left the state closed, if its request is not in doubt (T4)."""
     past = state.past
     if past is None or branch_id in state.branches:
@@ -69,7 +87,7 @@ def was_closed(state: State, branch_id: BranchId) -> bool:
     return (
         branch_id in state.expired_branches
         or branch_id in past.withdrawn
-        or past.is_behind_horizon(branch_id)
+        or is_behind_horizon(state, request_id, branch_id)
     )
 
 

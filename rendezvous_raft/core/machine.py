@@ -22,6 +22,9 @@ request that is too young. A request with an open monitored branch does not expi
 overdue, and stays until it is evicted. `past.py` remembers how dropped requests ended, and a new
 branch revives one.
 
+A shard registers only the requests that it owns. Once it is sealed, its requests never change
+again, and the home shard adopts them part by part.
+
 The results of writes are kept for a while, by command id. If a node proposes a command again
 because its outcome was unknown, it gets the first result. A rejected command changes only the
 revision and this memory of results.
@@ -31,10 +34,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from operator import attrgetter
 from typing import Any, ClassVar
 
-from rendezvous_raft.core import evidence
+from rendezvous_raft.core import evidence, hand_over, shards
 from rendezvous_raft.core.branch_validation import (
     fresh_branches,
     limit_exceeded,
@@ -44,6 +48,11 @@ from rendezvous_raft.core.branch_validation import (
 from rendezvous_raft.core.commands import (
     KEYED_ID_BYTES,
     ActivateVersion,
+    AdoptPart,
+    CopyShardMap,
+    PutShard,
+    SealShard,
+    SetShardNote,
     AnnounceNames,
     Barrier,
     BeginPast,
@@ -78,7 +87,9 @@ from rendezvous_raft.core.events import (
     WaitLeaseEnded,
     WaitLeaseRenewed,
 )
-from rendezvous_raft.core.memory import Answer
+from rendezvous_raft.core.memory import Answer, Page
+from rendezvous_raft.core.shards import Refusal, Retired, Sharding
+from rendezvous_raft.shard_map import HOME, ShardState
 from rendezvous_raft.core.model import (
     Branch,
     GroupMember,
@@ -120,9 +131,12 @@ from rendezvous_raft.types import (
     Revision,
 )
 
-_REMEMBERED = (RegisterBranches, CloseBranches, RegisterRequest, RegisterNumbered, Pulse)
+_REMEMBERED = (RegisterBranches, CloseBranches, RegisterRequest, RegisterNumbered, Pulse, SetShardNote)
 """Commands whose results are kept. They must take effect only once, even if the log contains them
 twice. All other commands are idempotent."""
+_REGISTRATIONS = (RegisterBranches, RegisterRequest, RegisterNumbered)
+_FROZEN_BY_SEAL = (*_REGISTRATIONS, CloseBranches, ExpireRequests, EvictRequests, BeginPast)
+"""Commands that change what a shard hands over."""
 
 _Answer = tuple[Result, tuple[Event, ...]]
 _GLOBAL = BranchKind.GLOBAL  # reading a member from its enum is slow in Python 3.11
@@ -150,7 +164,7 @@ class StateMachine:
 
     @property
     def revision(self) -> Revision:
-        """The number of applied commands, including rejected ones."""
+        """The number of applied commands, including rejected ones. An adoption skips some."""
         return self.state.revision
 
     def apply(self, command: Command) -> Applied:
@@ -167,7 +181,11 @@ class StateMachine:
         recent_ms = state.time_ms - self.limits.answer_ttl_ms
         if known is not None and (is_keyed or known.time_ms > recent_ms):
             return Applied(revision, known.result)
-        result, events = self._apply_by_kind[type(command)](self, command)
+        if state.sharding is None:
+            result, events = self._apply_by_kind[type(command)](self, command)
+        else:
+            result, events = self._apply_in_shard(state.sharding, command)
+            revision = state.revision  # an adoption raises it
         if isinstance(command, _REMEMBERED):
             # Rejections are kept too. The log may contain a proposal twice. If the first copy was
             # rejected, the caller knows that it had no effect, and the second must have none.
@@ -617,6 +635,139 @@ class StateMachine:
             )
         return Nothing(), ()
 
+    # Shards
+
+    def _apply_in_shard(self, sharding: Sharding, command: Command) -> _Answer:
+        if isinstance(command, _REGISTRATIONS) and not shards.owns(sharding, command.request_id):
+            return Rejected(Reason.WRONG_SHARD, command.request_id), ()
+        if sharding.sealed_at and isinstance(command, _FROZEN_BY_SEAL):
+            return Rejected(Reason.WRONG_SHARD), ()
+        return self._apply_by_kind[type(command)](self, command)
+
+    def _put_shard(self, command: PutShard) -> _Answer:
+        sharding, shard = self.state.sharding or Sharding(), command.shard
+        if sharding.name != HOME:
+            return _refused(Refusal.NOT_HOME)
+        if sharding.map.version != command.expected_version:
+            return Rejected(Reason.SHARDS_CHANGED, "expected_version"), ()
+        if refusal := shards.refusal_of_put(sharding, shard):
+            return _refused(refusal)
+        self.state.sharding = sharding
+        sharding.map = shards.with_shard(sharding.map, shard, command.at_ms)
+        if shard.state is ShardState.RETIRED:
+            sharding.parts_adopted.pop(shard.name, None)
+            sharding.retired[shard.name] = Retired(shard.identity, command.identity, is_lost=True)
+        return Nothing(), ()
+
+    def _set_shard_note(self, command: SetShardNote) -> _Answer:
+        sharding = self.state.sharding or Sharding()
+        if sharding.name != HOME:
+            return _refused(Refusal.NOT_HOME)
+        if sharding.note != command.expected:
+            return Rejected(Reason.SHARDS_CHANGED, "expected"), ()
+        self.state.sharding, sharding.note = sharding, command.note
+        return Nothing(), ()
+
+    def _copy_shard_map(self, command: CopyShardMap) -> _Answer:
+        state, copy = self.state, command.shard_map
+        name = next((one.name for one in copy.shards if one.identity == command.identity), HOME)
+        if name == HOME or (state.sharding is not None and state.sharding.name != name):
+            return _refused(Refusal.OTHER_SHARD)
+        if state.sharding is None:
+            if state.request_sequence:
+                return _refused(Refusal.USED)
+            state.sharding = Sharding(name)
+        if copy.version > state.sharding.map.version:
+            state.sharding.map = copy
+        return Nothing(), ()
+
+    def _seal_shard(self, command: SealShard) -> _Answer:
+        sharding = self.state.sharding
+        if sharding is None or sharding.name != command.name:
+            return _refused(Refusal.OTHER_SHARD)
+        own = sharding.map.get(sharding.name)
+        if own is None or own.state is not ShardState.RETIRING:
+            return _refused(Refusal.NOT_RETIRING)
+        sharding.sealed_at = sharding.sealed_at or self.state.revision
+        return Nothing(), ()
+
+    def _adopt_part(self, command: AdoptPart) -> _Answer:
+        state, sharding, past = self.state, self.state.sharding, self.state.past
+        if sharding is None or past is None or sharding.name != HOME:
+            return _refused(Refusal.NOT_HOME)
+        part = hand_over.read_part(command.part)
+        if part is None:
+            return _refused(Refusal.PART_DAMAGED)
+        shard, next_number = sharding.map.get(part.shard), sharding.parts_adopted.get(part.shard, 0)
+        if part.shard in sharding.retired or part.number < next_number:
+            return Nothing(), ()
+        if shard is None or shard.state is not ShardState.RETIRING:
+            return _refused(Refusal.NOT_RETIRING)
+        if part.identity != shard.identity or part.number > next_number:
+            is_early = part.identity == shard.identity
+            return _refused(Refusal.PART_EARLY if is_early else Refusal.PART_FOREIGN)
+        sharding.parts_adopted[shard.name] = next_number + 1
+        events: list[Event] = []
+        for row in part.rows:
+            match row:
+                case hand_over.HandedPast():
+                    self._adopt_past(past, row)
+                case hand_over.HandedIds():
+                    ids = hand_over.id_sets(state, past)[row.name]
+                    ids.add_page(Page(state.time_ms, row.hashes))
+                case hand_over.HandedRequest():
+                    events += self._adopt_request(row)
+                case hand_over.HandedEnd():
+                    # Contexts have revisions of the shard, and must find them reached.
+                    state.revision = Revision(max(state.revision, row.revision + 1))
+                    retired = replace(shard, state=ShardState.RETIRED)
+                    sharding.map = shards.with_shard(sharding.map, retired, command.at_ms)
+                    sharding.parts_adopted.pop(shard.name, None)
+                    sharding.retired[shard.name] = Retired(
+                        shard.identity, command.identity, row.begun_ms
+                    )
+        return Nothing(), tuple(events)
+
+    def _adopt_past(self, past: Past, row: hand_over.HandedPast) -> None:
+        if row.is_pending:
+            past.add_settlement(Expiry(self.state.time_ms, row.forgotten, row.horizons))
+            if row.lost_range != IdRange():
+                past.losses.append(Expiry(self.state.time_ms, row.lost_range))
+        else:
+            past.forgotten = past.forgotten.joined(row.forgotten)
+            past.lost_range = past.lost_range.joined(row.lost_range)
+            past.move_horizons(row.horizons)
+
+    def _adopt_request(self, row: hand_over.HandedRequest) -> list[Event]:
+        state = self.state
+        request = state.requests.get(row.request_id)
+        if request is None:
+            request = self._add_request(row.request_id, row.at_ms)
+            if not row.is_continued:  # otherwise its first branches have expired here
+                request.is_revived, request.doubt = row.is_revived, row.doubt
+        else:
+            self._before_change(request, None)
+        events: list[Event] = []
+        for new, at_ms, closed_at_ms in row.branches:
+            if new.branch_id in state.branches or new.branch_id in state.expired_branches:
+                # Callers have chosen the same id in two shards, and the state has room for one.
+                request.doubt = evidence.Doubt.FORGOTTEN.value
+                continue
+            opened = self._add_branch(request, new, at_ms)
+            branch = state.branches[new.branch_id]
+            for slot, closed_ms in enumerate(closed_at_ms):
+                if closed_ms is not None:
+                    state.count_regions(branch.close(1 << slot, closed_ms), -1)
+            if branch.open_mask:
+                events.append(replace(opened, regions=branch.open_regions()))
+            else:
+                state.remove_open(branch)
+                del request.open_branches[branch.branch_id]
+        self._touch(request)
+        return events
+
+    # Versions
+
     def _activate_version(self, command: ActivateVersion) -> _Answer:
         self.state.version = max(self.state.version, command.version)
         return VersionActivated(self.state.version), ()
@@ -641,8 +792,17 @@ class StateMachine:
         LookUpBranches: _look_up_branches,
         AnnounceNames: _announce_names,
         ForgetNames: _forget_names,
+        PutShard: _put_shard,
+        SetShardNote: _set_shard_note,
+        CopyShardMap: _copy_shard_map,
+        SealShard: _seal_shard,
+        AdoptPart: _adopt_part,
         ActivateVersion: _activate_version,
         Barrier: _pass_barrier,
     }
     """Functions of the class, not bound methods. Bound methods would form a reference cycle with
     the machine, and keep it and its state in memory after a snapshot has replaced it."""
+
+
+def _refused(refusal: Refusal) -> _Answer:
+    return Rejected(Reason.SHARDS_REFUSED, refusal.value), ()

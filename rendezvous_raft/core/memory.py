@@ -21,9 +21,9 @@ from rendezvous_raft.types import CommandId, value
 
 PAGE_IDS_MAX = 1_000
 """A page with so many ids is full. It has at most twice as many. It is a row of a snapshot."""
-_HASH_BYTES = 10
+HASH_BYTES = 10
 _KEY_BYTES = 2
-_REST_BYTES = _HASH_BYTES - _KEY_BYTES
+_REST_BYTES = HASH_BYTES - _KEY_BYTES
 
 
 class Page(NamedTuple):
@@ -71,7 +71,7 @@ class ExpiredIds:
         for start in range(0, len(names), PAGE_IDS_MAX):
             hashes = b"".join([_hash_of(name) for name in names[start : start + PAGE_IDS_MAX]])
             last = self.pages[-1] if self.pages else None
-            if last and last.time_ms == time_ms and len(last.hashes) < PAGE_IDS_MAX * _HASH_BYTES:
+            if last and last.time_ms == time_ms and len(last.hashes) < PAGE_IDS_MAX * HASH_BYTES:
                 self._index(hashes)
                 self.pages[-1] = Page(time_ms, last.hashes + hashes)
             else:
@@ -84,10 +84,10 @@ class ExpiredIds:
 
     def _index(self, hashes: bytes) -> None:
         buckets = self._buckets
-        for at in range(0, len(hashes), _HASH_BYTES):
+        for at in range(0, len(hashes), HASH_BYTES):
             key = hashes[at : at + _KEY_BYTES]
-            buckets[key] = buckets.get(key, b"") + hashes[at + _KEY_BYTES : at + _HASH_BYTES]
-        self._count += len(hashes) // _HASH_BYTES
+            buckets[key] = buckets.get(key, b"") + hashes[at + _KEY_BYTES : at + HASH_BYTES]
+        self._count += len(hashes) // HASH_BYTES
 
     def has_from(self, before_ms: int) -> bool:
         """Returns whether any id was added at `before_ms` or earlier."""
@@ -99,17 +99,17 @@ class ExpiredIds:
         while pages_max and self.has_from(before_ms):
             pages_max -= 1
             hashes = self.pages.popleft().hashes
-            for at in range(0, len(hashes), _HASH_BYTES):
+            for at in range(0, len(hashes), HASH_BYTES):
                 key = hashes[at : at + _KEY_BYTES]
                 # The hashes of a bucket are in the same order, so the oldest is its first.
                 left = buckets.pop(key)[_REST_BYTES:]
                 if left:
                     buckets[key] = left
-            self._count -= len(hashes) // _HASH_BYTES
+            self._count -= len(hashes) // HASH_BYTES
 
 
 def _hash_of(name: str) -> bytes:
-    return hashlib.blake2b(name.encode(), digest_size=_HASH_BYTES).digest()
+    return hashlib.blake2b(name.encode(), digest_size=HASH_BYTES).digest()
 
 
 @value

@@ -16,6 +16,7 @@ from typing import Generic, NamedTuple, TypeAlias, TypeVar, cast
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
 from rendezvous_raft.core.memory import Answers, ExpiredIds
 from rendezvous_raft.core.past import Past, prefix_of
+from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.types import (
     ALL_REGIONS,
     BranchId,
@@ -353,6 +354,8 @@ class State:
     expired_branches: ExpiredIds = field(default_factory=ExpiredIds)
     past: Past | None = None
     """None while an older member may apply the log. Expiry is then final, and proves nothing."""
+    sharding: Sharding | None = None
+    """None in a single cluster."""
     look_ups: dict[BranchId, LookUp] = field(default_factory=dict)
     """Least recently changed first."""
     announced: dict[Service, dict[Region, None]] = field(default_factory=dict)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from rendezvous_raft.core.memory import ExpiredIds
 from rendezvous_raft.limits import ID_BYTES_MAX
+from rendezvous_raft.shard_map import HOME, shard_of
 
 ULID_LEN = 26
 HORIZONS_MAX = 10_000
@@ -32,7 +33,12 @@ _NOT_IN_IDS = re.compile(r"[^A-Za-z0-9_.:/@-]")
 
 
 def time_in(ulid: str) -> int:
-    """Returns the time in a ULID in milliseconds since the epoch, or 0 for a chosen id."""
+    """Returns the time in a ULID in milliseconds since the epoch, or 0 for a chosen id.
+
+    A request id may name a shard after its ULID.
+    """
+    if len(ulid) > ULID_LEN and shard_of(ulid) != HOME:
+        ulid = ulid[:ULID_LEN]
     return int(ulid[:10].encode().translate(_TO_BASE_32), 32) if _ULID.fullmatch(ulid) else 0
 
 
@@ -125,11 +131,6 @@ class Past:
         """The same for the withdrawn branches."""
         return self.withdrawn.size_bytes + NOTE_BYTES * len(self.withdrawn.pages)
 
-    def is_behind_horizon(self, branch_id: str) -> bool:
-        """Returns whether a branch of the service that is not older was closed long ago (T4)."""
-        prefix, time_ms = split_branch_id(branch_id)
-        return self.begun_ms < time_ms <= self.horizons.get(prefix, 0)
-
     def add_settlement(self, settlement: Expiry) -> None:
         """Notes requests that were dropped with everything closed."""
         self.settlements.append(settlement)
@@ -137,15 +138,19 @@ class Past:
 
     def advance_horizons(self, before_ms: int) -> None:
         """Takes over what the tombstones from `before_ms` or earlier have said."""
-        horizons = self.horizons
         while self.settlements and self.settlements[0].time_ms <= before_ms:
             settlement = self.settlements.popleft()
             self._horizons_to_come -= len(settlement.horizons)
             self.forgotten = self.forgotten.joined(settlement.requests)
-            for prefix, time_ms in settlement.horizons:
-                horizons[prefix] = max(time_ms, horizons.pop(prefix, 0))
-                if len(horizons) > HORIZONS_MAX:
-                    del horizons[next(iter(horizons))]
+            self.move_horizons(settlement.horizons)
+
+    def move_horizons(self, later: tuple[tuple[str, int], ...]) -> None:
+        """Moves the horizon of each prefix to its time, unless it is later already."""
+        horizons = self.horizons
+        for prefix, time_ms in later:
+            horizons[prefix] = max(time_ms, horizons.pop(prefix, 0))
+            if len(horizons) > HORIZONS_MAX:
+                del horizons[next(iter(horizons))]
 
     def can_shrink(self, bytes_max: int, tombstones: ExpiredIds) -> bool:
         """Returns whether `shrink` has something to do."""

@@ -461,7 +461,8 @@ def missing_branches(
     missing = []
     for branch_id in branch_ids:
         branch = state.branches.get(branch_id)
-        if branch.request_id != request_id if branch else not was_closed(state, branch_id):
+        is_own = branch is not None and branch.request_id == request_id
+        if not (is_own or was_closed(state, request_id, branch_id)):
             missing.append(branch_id)
     return missing
 

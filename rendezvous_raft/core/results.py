@@ -21,6 +21,12 @@ class Reason(enum.Enum):
     PARENT_OF_OTHER_REQUEST = "parent_of_other_request"
     LIMIT = "limit"
     """A limit was reached. `detail` is its name."""
+    WRONG_SHARD = "wrong_shard"
+    """The shard does not own the request. `detail` is empty if it is sealed."""
+    SHARDS_CHANGED = "shards_changed"
+    """The map or the note is not the expected one. `detail` says which."""
+    SHARDS_REFUSED = "shards_refused"
+    """`detail` is a `shards.Refusal`."""
 
 
 @value

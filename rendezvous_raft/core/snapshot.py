@@ -30,6 +30,8 @@ from rendezvous_raft.core.model import (
 )
 from rendezvous_raft.core.past import Expiry, IdRange, Past
 from rendezvous_raft.core.results import CloseOutcome, Result
+from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
+from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.limits import StateLimits
 from rendezvous_raft.types import (
     BranchKind,
@@ -106,6 +108,7 @@ class _Before:
     last_activity_ms: int
     branch_count: int
     is_revived: bool
+    doubt: str
     branches: dict[int, Row] = field(default_factory=dict)
     """The fields of the branches that have changed, by sequence."""
     dependants: Row | None = None
@@ -114,7 +117,7 @@ class _Before:
     @classmethod
     def of(cls, request: Request) -> _Before:
         """Returns what a request is now."""
-        return cls(request.last_activity_ms, len(request.branches), request.is_revived)
+        return cls(request.last_activity_ms, len(request.branches), request.is_revived, request.doubt)
 
 
 class _Parts:
@@ -143,6 +146,7 @@ class _Parts:
         self.look_ups = list(state.look_ups.items())
         self.announced = [(service, list(regions)) for service, regions in state.announced.items()]
         self.past = state.past and _PastParts(state.past)
+        self.sharding = list(_sharding_rows(state.sharding)) if state.sharding else []
         self.answers = [*state.answers.entries, *state.keyed_answers.entries]
 
 
@@ -299,10 +303,20 @@ def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
         yield ["look-up", branch_id, request_id, service, time_ms, list(found)]
     if parts.past:
         yield from parts.past.rows()
+    yield from parts.sharding
     for answer in parts.answers:
         # Without a time, as in the first snapshots, it is 0.
         time = [answer.time_ms] if answer.time_ms else []
         yield ["result", answer.command_id, _result_fields(answer.result), *time]
+
+
+def _sharding_rows(sharding: Sharding) -> Iterator[Row]:
+    shards = [*map(shard_fields, sharding.map.shards)]
+    yield ["shard", sharding.name, sharding.map.version, shards, sharding.sealed_at, sharding.note]
+    for name, count in sharding.parts_adopted.items():
+        yield ["parts adopted", name, count]
+    for name, retired in sharding.retired.items():
+        yield ["retired", name, *retired]
 
 
 def _lease_row(lease: WaitLease) -> Row:
@@ -325,8 +339,8 @@ def _request_rows(request: Request, changed: dict[int, _Before]) -> Iterator[Row
     yield ["request", *head, dependants, _part(request, changed, 0, count)]
     for start in range(ROW_LENGTH, count, ROW_LENGTH):
         yield ["branches", request.request_id, _part(request, changed, start, count)]
-    if before.is_revived or request.doubt:
-        yield ["revived", request.request_id, before.is_revived, request.doubt]
+    if before.is_revived or before.doubt:
+        yield ["revived", request.request_id, before.is_revived, before.doubt]
 
 
 def _part(request: Request, changed: dict[int, _Before], start: int, count: int) -> list[Row]:
@@ -386,6 +400,8 @@ def _result_fields(result: Result) -> Row:
             return ["branches", result.request_id, ids, result.already_existed]
         case r.BranchesClosed():
             return ["closes", [outcome.value for outcome in result.outcomes]]
+        case r.Nothing():
+            return ["nothing"]
     raise TypeError(f"{type(result).__name__} is never remembered")
 
 
@@ -479,6 +495,21 @@ def _load_evidence(state: State, kind: object, fields: list[Any]) -> None:
         case "loss" if past:
             past.losses.append(Expiry(fields[0], IdRange(*fields[1])))
         case _:
+            _load_sharding(state, kind, fields)
+
+
+def _load_sharding(state: State, kind: object, fields: list[Any]) -> None:
+    """Loads a row that only a shard has."""
+    match kind:
+        case "shard":
+            name, version, shards, sealed_at, note = fields
+            shard_map = ShardMap(version, tuple(map(shard_from, shards)))
+            state.sharding = Sharding(name, shard_map, sealed_at, note)
+        case "parts adopted" if state.sharding:
+            state.sharding.parts_adopted[fields[0]] = fields[1]
+        case "retired" if state.sharding:
+            state.sharding.retired[fields[0]] = Retired(*fields[1:])
+        case _:
             raise ValueError(f"kind {kind!r} is not known")
 
 
@@ -530,6 +561,8 @@ def _load_result(fields: list) -> Result:  # type: ignore[type-arg]
             return r.BranchesRegistered(request_id, tuple(branch_ids), existed)
         case ["closes", outcomes]:
             return r.BranchesClosed(tuple(CloseOutcome(value) for value in outcomes))
+        case ["nothing"]:
+            return r.Nothing()
     raise ValueError(f"result {fields[:1]!r} is not known")
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from rendezvous_raft import errors
 from rendezvous_raft.context import FIRST_REVISION
-from rendezvous_raft.core.evidence import Doubt, doubt_about
+from rendezvous_raft.core.evidence import Doubt, begun_ms, doubt_about, is_behind_horizon
 from rendezvous_raft.core.model import Request, State
 from rendezvous_raft.core.past import split_branch_id, time_in
 from rendezvous_raft.node.calls import Freshness
@@ -28,6 +28,7 @@ _CAUSES = {
     " or for lack of memory",
     Doubt.BEFORE_CLUSTER: "it wrote before this cluster was founded, restored or upgraded, and no"
     " monitor has found the write so far",
+    Doubt.SHARD_LOST: "its shard was removed by force, without a hand-over",
 }
 
 
@@ -58,8 +59,8 @@ def find_request(state: State, request_id: RequestId) -> Request:
 def find_whole_request(state: State, request_id: RequestId) -> Request:
     """Returns a request with all its open branches. Also raises `VisibilityUnknown` (T3)."""
     request = find_request(state, request_id)
-    if request.doubt:
-        raise doubt_error(request_id, Doubt(request.doubt))
+    if doubt := doubt_about(state, request_id):
+        raise doubt_error(request_id, doubt)
     return request
 
 
@@ -98,14 +99,15 @@ def doubt_of_caller(
     doubt, past = doubt_about(state, request_id), state.past
     if doubt or past is None or request_id in state.requests:
         return doubt
-    has_written = caller.has_written or any(map(past.is_behind_horizon, required))
+    has_written = caller.has_written or any(is_behind_horizon(state, request_id, one) for one in required)
     if not has_written or request_id in state.expired_requests:
         return None
     time_ms = time_in(request_id)
     if not time_ms:
         return Doubt.FORGOTTEN if past.lost_range.has_chosen else None
     may_be_foreign = caller.has_acknowledged and not caller.names_cluster
-    return Doubt.BEFORE_CLUSTER if time_ms <= past.begun_ms and may_be_foreign else None
+    is_older = time_ms <= begun_ms(state, request_id)
+    return Doubt.BEFORE_CLUSTER if is_older and may_be_foreign else None
 
 
 def has_settled(state: State, request_id: RequestId, caller: Caller) -> bool:
@@ -120,8 +122,9 @@ def has_settled(state: State, request_id: RequestId, caller: Caller) -> bool:
     return is_genuine and state.past.forgotten.covers(time_ms)
 
 
-def predates_cluster(state: State, branch_id: BranchId, wall_ms: int) -> bool:
+def predates_cluster(state: State, request_id: RequestId, branch_id: BranchId, wall_ms: int) -> bool:
     """Returns whether another cluster may hold the registration of a missing branch (T6)."""
     if state.past is None:
         return False
-    return 0 < split_branch_id(branch_id)[1] <= min(state.past.begun_ms, wall_ms - IN_FLIGHT_MS)
+    latest_ms = min(begun_ms(state, request_id), wall_ms - IN_FLIGHT_MS)
+    return 0 < split_branch_id(branch_id)[1] <= latest_ms

@@ -9,6 +9,8 @@ import asyncio
 from typing import Any
 
 from rendezvous_raft import errors
+from rendezvous_raft.core.shards import owns, retired_of
+from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import NodeObserver, Replicator
@@ -187,30 +189,45 @@ def _interrupt_write(answer: asyncio.Future[Any], reason: str) -> None:
 
 
 async def become_fresh(
-    replicator: Replicator, admission: Admission, freshness: Freshness, deadline_s: float
+    replicator: Replicator, admission: Admission, freshness: Freshness, deadline_s: float, request_id: str | None = None
 ) -> None:
     """Blocks until the local replica is as fresh as a read asks for (semantics G3, G4).
 
     Every read begins here, so that none is answered from a replica that has stalled.
 
     Raises:
+        WrongShard: this shard does not own the request, or has stopped to in the meantime.
         WrongCluster: the caller's revision belongs to another cluster, and so does its request.
         NoLeader, DeadlineExceeded: it did not get there. A read never returns older data instead.
         NotReady: this node has halted, or is not a member of the cluster.
     """
-    refuse_other_cluster(replicator, freshness)
+    refuse_other_cluster(replicator, freshness, request_id)
     with admission.served_by_engine():
         if freshness.consistency is Consistency.LINEARIZABLE:
             await replicator.read_barrier(deadline_s=deadline_s)
         if freshness.min_revision and freshness.consistency is not Consistency.LOCAL:
             await replicator.wait_applied(freshness.min_revision, deadline_s=deadline_s)
     # A new node may have joined its cluster in the meantime.
-    refuse_other_cluster(replicator, freshness)
+    refuse_other_cluster(replicator, freshness, request_id)
 
 
-def refuse_other_cluster(replicator: Replicator, freshness: Freshness) -> None:
-    """Raises `WrongCluster` if the caller's revision belongs to another cluster."""
-    expected, own = freshness.cluster_identity, replicator.identity
+def identity_for(replicator: Replicator, request_id: str) -> int:
+    """Returns the identity under which this node answers for a request. 0: it does not."""
+    sharding, own = replicator.state.state.sharding, replicator.identity
+    if not owns(sharding, request_id):
+        return 0
+    retired = sharding and retired_of(sharding, request_id)
+    return retired.identity if retired and retired.adopter == own and not retired.is_lost else own
+
+
+def refuse_other_cluster(
+    replicator: Replicator, freshness: Freshness, request_id: str | None = None
+) -> None:
+    """Raises `WrongShard` or `WrongCluster` if the request or the revision belongs elsewhere."""
+    expected = freshness.cluster_identity
+    own = replicator.identity if request_id is None else identity_for(replicator, request_id)
+    if not own and request_id is not None and not owns(replicator.state.state.sharding, request_id):
+        raise wrong_shard(request_id)
     if expected in (0, own) or not own:
         return
     expected_text, own_text = identity_text(expected), identity_text(own)

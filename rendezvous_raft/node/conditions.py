@@ -186,7 +186,7 @@ class Condition:
             state, self.request_id, self._caller, self.required_branches
         )
         self.missing = [] if doubt else self._find_missing(state)
-        if any(absence.predates_cluster(state, one, wall_ms) for one in self.missing):
+        if any(absence.predates_cluster(state, self.request_id, one, wall_ms) for one in self.missing):
             doubt = evidence.Doubt.BEFORE_CLUSTER
         if request is not None and queries.gives_way(self.scope):
             self._count_arrivals(state, request)
@@ -281,7 +281,7 @@ class Condition:
         branch = state.branches.get(branch_id)
         if branch is not None:
             return branch.request_id != self.request_id
-        if evidence.was_closed(state, branch_id):
+        if evidence.was_closed(state, self.request_id, branch_id):
             return False
         # Nobody knows yet which services depend on that of an unregistered branch.
         if evidence.was_found(state, branch_id, self.scope):

@@ -138,8 +138,10 @@ class Housekeeping:
 
     async def _upgrade(self, status: ClusterStatus, deadline_s: float) -> None:
         """Activates the newest version of commands that all members know, and its memory (T6)."""
-        if status.command_version > self._replicator.state.state.version:
-            activate = ActivateVersion(self._ids.command_id(), status.command_version)
+        # A single cluster keeps its formats, so `shards.py` activates the version with shards.
+        version = min(status.command_version, EVIDENCE_VERSION)
+        if version > self._replicator.state.state.version:
+            activate = ActivateVersion(self._ids.command_id(), version)
             await self._replicator.propose(activate, deadline_s=deadline_s)
         state, identity = self._replicator.state.state, identity_text(status.identity)
         if state.version >= EVIDENCE_VERSION and (

@@ -123,7 +123,7 @@ class ParkedWaits:
     async def _wait(self, query: WaitQuery, started_s: float, deadline_s: float) -> WaitAnswer:
         end_s = min(started_s + query.timeout_s, deadline_s)
         fresh_by_s = end_s if query.timeout_s else deadline_s
-        await become_fresh(self._replicator, self._admission, query.freshness, fresh_by_s)
+        await become_fresh(self._replicator, self._admission, query.freshness, fresh_by_s, query.request_id)
         # The node may have begun to drain in between. That ended only the waits that were parked.
         self._admission.refuse_new_calls()
         waiter = Waiter(query)

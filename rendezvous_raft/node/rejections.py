@@ -5,7 +5,25 @@ from __future__ import annotations
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.results import CloseOutcome, Reason, Rejected
+from rendezvous_raft.core.shards import Refusal
+from rendezvous_raft.limits import SHARDS_MAX
+from rendezvous_raft.shard_map import shard_of
 from rendezvous_raft.types import Revision
+
+_REFUSALS = {
+    Refusal.NOT_HOME: "this cluster is not the home shard",
+    Refusal.HOME_FIRST: "the first shard in the map must be `home`",
+    Refusal.NAME_RETIRED: "a shard with this name has retired, and names are never used again",
+    Refusal.IDENTITY_TAKEN: "this cluster is in the map under another name",
+    Refusal.TRANSITION: "the shard cannot change from its present state to this one",
+    Refusal.TOO_MANY: f"the map has {SHARDS_MAX} shards, which is the limit shards_max",
+    Refusal.USED: "this cluster has held requests, and only an unused one can become a shard",
+    Refusal.OTHER_SHARD: "this cluster is not the shard that the call names",
+    Refusal.NOT_RETIRING: "the map does not say that this shard is retiring",
+    Refusal.PART_DAMAGED: "this is not a part of a sealed shard",
+    Refusal.PART_EARLY: "an earlier part of this shard is missing",
+    Refusal.PART_FOREIGN: "another cluster with this name is being handed over",
+}
 
 
 def rejection_error(rejected: Rejected, revision: Revision) -> errors.RendezvousError:
@@ -45,6 +63,36 @@ def rejection_error(rejected: Rejected, revision: Revision) -> errors.Rendezvous
                 revision=revision,
                 details={"limit": detail},
             )
+        case Reason.WRONG_SHARD | Reason.SHARDS_CHANGED | Reason.SHARDS_REFUSED:
+            return _shard_error(rejected)
+
+
+def _shard_error(rejected: Rejected) -> errors.RendezvousError:
+    if rejected.reason is Reason.WRONG_SHARD:
+        return wrong_shard(rejected.detail)
+    if rejected.reason is Reason.SHARDS_CHANGED:
+        return errors.AlreadyExists(
+            f"{rejected.detail}: another change came first; read the shards again",
+            details={"field": rejected.detail},
+        )
+    return errors.InvalidArgument(f"{_REFUSALS[Refusal(rejected.detail)]}; nothing was changed")
+
+
+def wrong_shard(request_id: str) -> errors.WrongShard:
+    """Returns the error for a request of another shard, or with `""` for a call without one."""
+    if not request_id:
+        return errors.WrongShard(
+            "this shard is sealed, or is not the home shard; nothing was changed. Use the home"
+            " shard",
+            revision=0,
+        )
+    shard = shard_of(request_id)
+    return errors.WrongShard(
+        f"request {request_id} belongs to the shard {shard}, and this node does not answer for it;"
+        " nothing was changed. Retry: the shard may be retiring. See `rendezvous shard list`",
+        revision=0,
+        details={"shard": shard},
+    )
 
 
 def close_error(

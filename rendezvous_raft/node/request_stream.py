@@ -98,7 +98,7 @@ class RequestStreams:
         # A stream may have no deadline, but a node without a leader has to say so soon.
         fresh_until_s = min(deadline_s, now_s + self._limits.call_timeout_ms_max / 1000)
         with self._watcher(query.request_id) as watcher:
-            await become_fresh(self._replicator, self._admission, query.freshness, fresh_until_s)
+            await become_fresh(self._replicator, self._admission, query.freshness, fresh_until_s, query.request_id)
             while True:
                 await self._admission.turn_for_long_read()
                 watcher.forget_changes()

@@ -43,6 +43,7 @@ from rendezvous_raft.node.calls import (
 )
 from rendezvous_raft.node.groups import GroupKeeper, GroupMembership, Owners
 from rendezvous_raft.node.ports import NodeObserver, Replicator
+from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.types import BranchId, BranchKind, Region, RequestId, Revision, Service, Tag
 
 EVERY_REGION = Region("")
@@ -293,6 +294,9 @@ class Subscriptions:
     async def subscribe(self, key: SubscriptionKey) -> AsyncGenerator[list[SubscriptionEvent]]:
         """Serves `Node.subscribe`."""
         self._admission.refuse_new_calls()
+        sharding = self._replicator.state.state.sharding
+        if sharding is not None and sharding.sealed_at:
+            raise wrong_shard("")
         subscriber = self._attach(key)
         read_part = partial(self._read_part, subscriber)
         read_changes = partial(self._read_changes, subscriber)

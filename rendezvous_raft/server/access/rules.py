@@ -118,6 +118,13 @@ RULES: dict[str, dict[str, Rule]] = {
         "AddMember": _ADMINISTER,
         "RemoveMember": _ADMINISTER,
         "ForgetService": _ADMINISTER,
+        "GetShardMap": _FREE,
+        "DescribeShard": _STATUS,
+        "PutShard": _ADMINISTER,
+        "SetShardNote": _ADMINISTER,
+        "CopyShardMap": _ADMINISTER,
+        "HandOverShard": _ADMINISTER,
+        "AdoptShard": _ADMINISTER,
     },
     "grpc.health.v1.Health": {"Check": _FREE, "Watch": _FREE},
     "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": _FREE},
@@ -152,7 +159,7 @@ RULES: dict[str, dict[str, Rule]] = {
 
 _TARGET_FIELDS = frozenset(
     {"request_id", "rid", "branch_id", "bid", "service", "region", "regions", "all_regions"}
-    | {"group", "name", "target", "without", "non_voter", "local"}
+    | {"group", "name", "target", "without", "non_voter", "local", "shard", "state"}
     | {"raft_address", "grpc_address", "http_address", "branch", "branches", "close", "closes"}
 )
 """What the audit log shows of a request. Locators and tags are not among them."""

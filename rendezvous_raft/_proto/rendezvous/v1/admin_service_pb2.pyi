@@ -9,6 +9,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -775,3 +776,379 @@ class ForgetServiceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForgetServiceResponse: _TypeAlias = ForgetServiceResponse  # noqa: Y015
+
+@_typing.final
+class GetShardMapRequest(_message.Message):
+    """Request of GetShardMap."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetShardMapRequest: _TypeAlias = GetShardMapRequest  # noqa: Y015
+
+@_typing.final
+class GetShardMapResponse(_message.Message):
+    """Response of GetShardMap."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_MAP_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
+    shard: _builtins.str
+    """Name of the shard of the answering node; `home` if there is only one cluster."""
+    region: _builtins.str
+    """Region of the answering node."""
+    @_builtins.property
+    def shard_map(self) -> _types_pb2.ShardMap:
+        """The map."""
+
+    def __init__(
+        self,
+        *,
+        shard_map: _types_pb2.ShardMap | None = ...,
+        shard: _builtins.str = ...,
+        region: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["region", b"region", "shard", b"shard", "shard_map", b"shard_map"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetShardMapResponse: _TypeAlias = GetShardMapResponse  # noqa: Y015
+
+@_typing.final
+class DescribeShardRequest(_message.Message):
+    """Request of DescribeShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeShardRequest: _TypeAlias = DescribeShardRequest  # noqa: Y015
+
+@_typing.final
+class DescribeShardResponse(_message.Message):
+    """Response of DescribeShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class PartsAdoptedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
+    SHARD_MAP_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    PARTS_ADOPTED_FIELD_NUMBER: _builtins.int
+    SEALED_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    BRANCHES_OPEN_FIELD_NUMBER: _builtins.int
+    STATE_BYTES_FIELD_NUMBER: _builtins.int
+    STATE_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    shard: _builtins.str
+    """Name of the shard; `home` for a cluster that has not joined another."""
+    cluster_identity: _builtins.int
+    """Identity of its cluster."""
+    note: _builtins.str
+    """On the home shard: the note of SetShardNote."""
+    sealed: _builtins.bool
+    """Whether the shard is sealed."""
+    used: _builtins.bool
+    """Whether a request or a shard was ever registered in the cluster, so that it cannot join."""
+    requests: _builtins.int
+    """Number of requests in the state."""
+    branches_open: _builtins.int
+    """Number of branches that are open in at least one region."""
+    state_bytes: _builtins.int
+    """Estimated memory of the state."""
+    state_bytes_max: _builtins.int
+    """Memory of the state from which the answering node refuses registrations."""
+    @_builtins.property
+    def shard_map(self) -> _types_pb2.ShardMap:
+        """The map, or the shard's copy of it."""
+
+    @_builtins.property
+    def retired(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shard]:
+        """On the home shard: the last 1,000 shards that have retired, oldest first."""
+
+    @_builtins.property
+    def parts_adopted(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """On the home shard: how many parts it has adopted of each retiring shard."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.str = ...,
+        cluster_identity: _builtins.int = ...,
+        shard_map: _types_pb2.ShardMap | None = ...,
+        retired: _abc.Iterable[_types_pb2.Shard] | None = ...,
+        note: _builtins.str = ...,
+        parts_adopted: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        sealed: _builtins.bool = ...,
+        used: _builtins.bool = ...,
+        requests: _builtins.int = ...,
+        branches_open: _builtins.int = ...,
+        state_bytes: _builtins.int = ...,
+        state_bytes_max: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "note", b"note", "parts_adopted", b"parts_adopted", "requests", b"requests", "retired", b"retired", "sealed", b"sealed", "shard", b"shard", "shard_map", b"shard_map", "state_bytes", b"state_bytes", "state_bytes_max", b"state_bytes_max", "used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeShardResponse: _TypeAlias = DescribeShardResponse  # noqa: Y015
+
+@_typing.final
+class PutShardRequest(_message.Message):
+    """Request of PutShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    expected_version: _builtins.int
+    """Version of the map on which the change is based."""
+    @_builtins.property
+    def shard(self) -> _types_pb2.Shard:
+        """The shard. The first one must be `home`. The state `retired` gives up a retiring shard that is
+        lost: the home shard then cannot know whether the writes of its requests are visible.
+        """
+
+    def __init__(
+        self,
+        *,
+        expected_version: _builtins.int = ...,
+        shard: _types_pb2.Shard | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard", b"shard"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_version", b"expected_version", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PutShardRequest: _TypeAlias = PutShardRequest  # noqa: Y015
+
+@_typing.final
+class PutShardResponse(_message.Message):
+    """Response of PutShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PutShardResponse: _TypeAlias = PutShardResponse  # noqa: Y015
+
+@_typing.final
+class SetShardNoteRequest(_message.Message):
+    """Request of SetShardNote."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    expected: _builtins.str
+    """The present note; empty at first."""
+    note: _builtins.str
+    """The new note, at most 4,096 bytes."""
+    def __init__(
+        self,
+        *,
+        expected: _builtins.str = ...,
+        note: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "note", b"note"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetShardNoteRequest: _TypeAlias = SetShardNoteRequest  # noqa: Y015
+
+@_typing.final
+class SetShardNoteResponse(_message.Message):
+    """Response of SetShardNote."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetShardNoteResponse: _TypeAlias = SetShardNoteResponse  # noqa: Y015
+
+@_typing.final
+class CopyShardMapRequest(_message.Message):
+    """Request of CopyShardMap."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_MAP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def shard_map(self) -> _types_pb2.ShardMap:
+        """The map of the home shard. One that is older than the shard's copy has no effect."""
+
+    def __init__(
+        self,
+        *,
+        shard_map: _types_pb2.ShardMap | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyShardMapRequest: _TypeAlias = CopyShardMapRequest  # noqa: Y015
+
+@_typing.final
+class CopyShardMapResponse(_message.Message):
+    """Response of CopyShardMap."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyShardMapResponse: _TypeAlias = CopyShardMapResponse  # noqa: Y015
+
+@_typing.final
+class HandOverShardRequest(_message.Message):
+    """Request of HandOverShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    FIRST_PART_FIELD_NUMBER: _builtins.int
+    shard: _builtins.str
+    """Name of the shard. Its copy of the map must say that it is retiring."""
+    first_part: _builtins.int
+    """Number of the first part to send, from 0."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.str = ...,
+        first_part: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_part", b"first_part", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverShardRequest: _TypeAlias = HandOverShardRequest  # noqa: Y015
+
+@_typing.final
+class HandOverShardResponse(_message.Message):
+    """A message of HandOverShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PART_FIELD_NUMBER: _builtins.int
+    part: _builtins.bytes
+    """The next part, for AdoptShard."""
+    def __init__(
+        self,
+        *,
+        part: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverShardResponse: _TypeAlias = HandOverShardResponse  # noqa: Y015
+
+@_typing.final
+class AdoptShardRequest(_message.Message):
+    """Request of AdoptShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PART_FIELD_NUMBER: _builtins.int
+    part: _builtins.bytes
+    """A part of HandOverShard. One that was adopted before has no effect."""
+    def __init__(
+        self,
+        *,
+        part: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdoptShardRequest: _TypeAlias = AdoptShardRequest  # noqa: Y015
+
+@_typing.final
+class AdoptShardResponse(_message.Message):
+    """Response of AdoptShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdoptShardResponse: _TypeAlias = AdoptShardResponse  # noqa: Y015

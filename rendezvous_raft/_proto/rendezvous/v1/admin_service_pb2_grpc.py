@@ -86,6 +86,41 @@ class AdminServiceStub(object):
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.ForgetServiceRequest.SerializeToString,
                 response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.ForgetServiceResponse.FromString,
                 _registered_method=True)
+        self.GetShardMap = channel.unary_unary(
+                '/rendezvous.v1.AdminService/GetShardMap',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.GetShardMapRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.GetShardMapResponse.FromString,
+                _registered_method=True)
+        self.DescribeShard = channel.unary_unary(
+                '/rendezvous.v1.AdminService/DescribeShard',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.FromString,
+                _registered_method=True)
+        self.PutShard = channel.unary_unary(
+                '/rendezvous.v1.AdminService/PutShard',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.PutShardRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.PutShardResponse.FromString,
+                _registered_method=True)
+        self.SetShardNote = channel.unary_unary(
+                '/rendezvous.v1.AdminService/SetShardNote',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.SetShardNoteRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.SetShardNoteResponse.FromString,
+                _registered_method=True)
+        self.CopyShardMap = channel.unary_unary(
+                '/rendezvous.v1.AdminService/CopyShardMap',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.CopyShardMapRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.CopyShardMapResponse.FromString,
+                _registered_method=True)
+        self.HandOverShard = channel.unary_stream(
+                '/rendezvous.v1.AdminService/HandOverShard',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.HandOverShardRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.HandOverShardResponse.FromString,
+                _registered_method=True)
+        self.AdoptShard = channel.unary_unary(
+                '/rendezvous.v1.AdminService/AdoptShard',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.AdoptShardRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.AdoptShardResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -176,6 +211,63 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetShardMap(self, request, context):
+        """Returns the newest map of the shards that this node has. Works without a leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeShard(self, request, context):
+        """Returns what the cluster of this node knows as a shard, with every acknowledged change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutShard(self, request, context):
+        """Adds a shard to the map, or changes one. Call it on the home shard.
+
+        It fails with ALREADY_EXISTS if the map has another version than expected.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetShardNote(self, request, context):
+        """Replaces the note, in which a scaler keeps its state. Call it on the home shard.
+
+        It fails with ALREADY_EXISTS if the note is not the expected one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CopyShardMap(self, request, context):
+        """Gives a copy of the map to another shard than the home shard.
+
+        The first copy makes an unused cluster the shard that has its identity in the map.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def HandOverShard(self, request, context):
+        """Seals a shard for good, and sends what it holds in parts. Call it on a retiring shard.
+
+        Every node of the shard sends the same parts, so a transfer can continue on another one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AdoptShard(self, request, context):
+        """Takes over one part of a sealed shard. The last retires it. Call it on the home shard.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -228,6 +320,41 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ForgetService,
                     request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.ForgetServiceRequest.FromString,
                     response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.ForgetServiceResponse.SerializeToString,
+            ),
+            'GetShardMap': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetShardMap,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.GetShardMapRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.GetShardMapResponse.SerializeToString,
+            ),
+            'DescribeShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeShard,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.SerializeToString,
+            ),
+            'PutShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutShard,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.PutShardRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.PutShardResponse.SerializeToString,
+            ),
+            'SetShardNote': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetShardNote,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.SetShardNoteRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.SetShardNoteResponse.SerializeToString,
+            ),
+            'CopyShardMap': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyShardMap,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.CopyShardMapRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.CopyShardMapResponse.SerializeToString,
+            ),
+            'HandOverShard': grpc.unary_stream_rpc_method_handler(
+                    servicer.HandOverShard,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.HandOverShardRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.HandOverShardResponse.SerializeToString,
+            ),
+            'AdoptShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdoptShard,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.AdoptShardRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.AdoptShardResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -501,6 +628,195 @@ class AdminService(object):
             '/rendezvous.v1.AdminService/ForgetService',
             rendezvous_dot_v1_dot_admin__service__pb2.ForgetServiceRequest.SerializeToString,
             rendezvous_dot_v1_dot_admin__service__pb2.ForgetServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetShardMap(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/GetShardMap',
+            rendezvous_dot_v1_dot_admin__service__pb2.GetShardMapRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.GetShardMapResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/DescribeShard',
+            rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/PutShard',
+            rendezvous_dot_v1_dot_admin__service__pb2.PutShardRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.PutShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetShardNote(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/SetShardNote',
+            rendezvous_dot_v1_dot_admin__service__pb2.SetShardNoteRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.SetShardNoteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CopyShardMap(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/CopyShardMap',
+            rendezvous_dot_v1_dot_admin__service__pb2.CopyShardMapRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.CopyShardMapResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOverShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/HandOverShard',
+            rendezvous_dot_v1_dot_admin__service__pb2.HandOverShardRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.HandOverShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdoptShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/AdoptShard',
+            rendezvous_dot_v1_dot_admin__service__pb2.AdoptShardRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.AdoptShardResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,32 @@ class AdminServiceStub:
     """Returns the services and regions that monitors have announced by subscribing, page by page."""
     ForgetService: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ForgetServiceRequest, _admin_service_pb2.ForgetServiceResponse]
     """Removes the announcement of a service. A monitor that is subscribed announces it again."""
+    GetShardMap: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetShardMapRequest, _admin_service_pb2.GetShardMapResponse]
+    """Returns the newest map of the shards that this node has. Works without a leader."""
+    DescribeShard: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeShardRequest, _admin_service_pb2.DescribeShardResponse]
+    """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+    PutShard: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PutShardRequest, _admin_service_pb2.PutShardResponse]
+    """Adds a shard to the map, or changes one. Call it on the home shard.
+
+    It fails with ALREADY_EXISTS if the map has another version than expected.
+    """
+    SetShardNote: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.SetShardNoteRequest, _admin_service_pb2.SetShardNoteResponse]
+    """Replaces the note, in which a scaler keeps its state. Call it on the home shard.
+
+    It fails with ALREADY_EXISTS if the note is not the expected one.
+    """
+    CopyShardMap: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CopyShardMapRequest, _admin_service_pb2.CopyShardMapResponse]
+    """Gives a copy of the map to another shard than the home shard.
+
+    The first copy makes an unused cluster the shard that has its identity in the map.
+    """
+    HandOverShard: _grpc.UnaryStreamMultiCallable[_admin_service_pb2.HandOverShardRequest, _admin_service_pb2.HandOverShardResponse]
+    """Seals a shard for good, and sends what it holds in parts. Call it on a retiring shard.
+
+    Every node of the shard sends the same parts, so a transfer can continue on another one.
+    """
+    AdoptShard: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.AdoptShardRequest, _admin_service_pb2.AdoptShardResponse]
+    """Takes over one part of a sealed shard. The last retires it. Call it on the home shard."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -118,6 +144,32 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns the services and regions that monitors have announced by subscribing, page by page."""
     ForgetService: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ForgetServiceRequest, _admin_service_pb2.ForgetServiceResponse]  # type: ignore[assignment]
     """Removes the announcement of a service. A monitor that is subscribed announces it again."""
+    GetShardMap: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetShardMapRequest, _admin_service_pb2.GetShardMapResponse]  # type: ignore[assignment]
+    """Returns the newest map of the shards that this node has. Works without a leader."""
+    DescribeShard: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeShardRequest, _admin_service_pb2.DescribeShardResponse]  # type: ignore[assignment]
+    """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+    PutShard: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PutShardRequest, _admin_service_pb2.PutShardResponse]  # type: ignore[assignment]
+    """Adds a shard to the map, or changes one. Call it on the home shard.
+
+    It fails with ALREADY_EXISTS if the map has another version than expected.
+    """
+    SetShardNote: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.SetShardNoteRequest, _admin_service_pb2.SetShardNoteResponse]  # type: ignore[assignment]
+    """Replaces the note, in which a scaler keeps its state. Call it on the home shard.
+
+    It fails with ALREADY_EXISTS if the note is not the expected one.
+    """
+    CopyShardMap: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CopyShardMapRequest, _admin_service_pb2.CopyShardMapResponse]  # type: ignore[assignment]
+    """Gives a copy of the map to another shard than the home shard.
+
+    The first copy makes an unused cluster the shard that has its identity in the map.
+    """
+    HandOverShard: _aio.UnaryStreamMultiCallable[_admin_service_pb2.HandOverShardRequest, _admin_service_pb2.HandOverShardResponse]  # type: ignore[assignment]
+    """Seals a shard for good, and sends what it holds in parts. Call it on a retiring shard.
+
+    Every node of the shard sends the same parts, so a transfer can continue on another one.
+    """
+    AdoptShard: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.AdoptShardRequest, _admin_service_pb2.AdoptShardResponse]  # type: ignore[assignment]
+    """Takes over one part of a sealed shard. The last retires it. Call it on the home shard."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows and changes the state of a node and its cluster."""
@@ -220,5 +272,73 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.ForgetServiceResponse, _abc.Awaitable[_admin_service_pb2.ForgetServiceResponse]]:
         """Removes the announcement of a service. A monitor that is subscribed announces it again."""
+
+    @_abc_1.abstractmethod
+    def GetShardMap(
+        self,
+        request: _admin_service_pb2.GetShardMapRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.GetShardMapResponse, _abc.Awaitable[_admin_service_pb2.GetShardMapResponse]]:
+        """Returns the newest map of the shards that this node has. Works without a leader."""
+
+    @_abc_1.abstractmethod
+    def DescribeShard(
+        self,
+        request: _admin_service_pb2.DescribeShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.DescribeShardResponse, _abc.Awaitable[_admin_service_pb2.DescribeShardResponse]]:
+        """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+
+    @_abc_1.abstractmethod
+    def PutShard(
+        self,
+        request: _admin_service_pb2.PutShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.PutShardResponse, _abc.Awaitable[_admin_service_pb2.PutShardResponse]]:
+        """Adds a shard to the map, or changes one. Call it on the home shard.
+
+        It fails with ALREADY_EXISTS if the map has another version than expected.
+        """
+
+    @_abc_1.abstractmethod
+    def SetShardNote(
+        self,
+        request: _admin_service_pb2.SetShardNoteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.SetShardNoteResponse, _abc.Awaitable[_admin_service_pb2.SetShardNoteResponse]]:
+        """Replaces the note, in which a scaler keeps its state. Call it on the home shard.
+
+        It fails with ALREADY_EXISTS if the note is not the expected one.
+        """
+
+    @_abc_1.abstractmethod
+    def CopyShardMap(
+        self,
+        request: _admin_service_pb2.CopyShardMapRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.CopyShardMapResponse, _abc.Awaitable[_admin_service_pb2.CopyShardMapResponse]]:
+        """Gives a copy of the map to another shard than the home shard.
+
+        The first copy makes an unused cluster the shard that has its identity in the map.
+        """
+
+    @_abc_1.abstractmethod
+    def HandOverShard(
+        self,
+        request: _admin_service_pb2.HandOverShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_admin_service_pb2.HandOverShardResponse], _abc.AsyncIterator[_admin_service_pb2.HandOverShardResponse]]:
+        """Seals a shard for good, and sends what it holds in parts. Call it on a retiring shard.
+
+        Every node of the shard sends the same parts, so a transfer can continue on another one.
+        """
+
+    @_abc_1.abstractmethod
+    def AdoptShard(
+        self,
+        request: _admin_service_pb2.AdoptShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.AdoptShardResponse, _abc.Awaitable[_admin_service_pb2.AdoptShardResponse]]:
+        """Takes over one part of a sealed shard. The last retires it. Call it on the home shard."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

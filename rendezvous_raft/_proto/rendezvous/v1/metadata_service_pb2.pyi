@@ -388,22 +388,26 @@ class CloseSpec(_message.Message):
     BRANCH_ID_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
     ALL_REGIONS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     branch_id: _builtins.str
     """Id of the branch."""
     region: _builtins.str
     """Region in which the branch is closed; empty for a global branch."""
     all_regions: _builtins.bool
     """Whether to close the branch in all of its regions at once. `region` must then be empty."""
+    request_id: _builtins.str
+    """Id of the request of the branch, which names its shard; empty: the close goes to all shards."""
     def __init__(
         self,
         *,
         branch_id: _builtins.str = ...,
         region: _builtins.str = ...,
         all_regions: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_regions", b"all_regions", "branch_id", b"branch_id", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_regions", b"all_regions", "branch_id", b"branch_id", "region", b"region", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -830,6 +834,7 @@ class ExecuteResponse(_message.Message):
 
     RESULTS_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
+    SHARD_MAP_FIELD_NUMBER: _builtins.int
     delay_ms: _builtins.int
     """How long the node delays writes with `may_delay` at present, in milliseconds. The client may
     gather its own for half as long.
@@ -838,15 +843,20 @@ class ExecuteResponse(_message.Message):
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExecuteResult]:
         """The results, in any order."""
 
+    @_builtins.property
+    def shard_map(self) -> _types_pb2.ShardMap:
+        """The shards, in the first response and after a change; absent with only one cluster."""
+
     def __init__(
         self,
         *,
         results: _abc.Iterable[Global___ExecuteResult] | None = ...,
         delay_ms: _builtins.int = ...,
+        shard_map: _types_pb2.ShardMap | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms", "results", b"results", "shard_map", b"shard_map"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1557,6 +1567,7 @@ class ListRequestsRequest(_message.Message):
     MIN_REVISION_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     status: _types_pb2.Status.ValueType
     """Status of the requests, OPEN or CLOSED; UNSPECIFIED: both."""
     service: _builtins.str
@@ -1573,6 +1584,8 @@ class ListRequestsRequest(_message.Message):
     """How fresh the answer must be."""
     cluster_identity: _builtins.int
     """Identity of the cluster to which min_revision belongs; 0: not known."""
+    shard: _builtins.str
+    """Name of the only shard whose requests are wanted; empty: all shards."""
     def __init__(
         self,
         *,
@@ -1583,10 +1596,11 @@ class ListRequestsRequest(_message.Message):
         min_revision: _builtins.int = ...,
         consistency: _types_pb2.Consistency.ValueType = ...,
         cluster_identity: _builtins.int = ...,
+        shard: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_identity", b"cluster_identity", "consistency", b"consistency", "min_revision", b"min_revision", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_identity", b"cluster_identity", "consistency", b"consistency", "min_revision", b"min_revision", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "shard", b"shard", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1642,6 +1656,7 @@ class SubscribeRequest(_message.Message):
     CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
     BATCHES_FIELD_NUMBER: _builtins.int
     OBSERVE_ONLY_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """Service of the branches; must not be empty."""
     region: _builtins.str
@@ -1668,6 +1683,8 @@ class SubscribeRequest(_message.Message):
     """True for a subscriber that is no monitor. It does not announce its service and region, and it
     receives only registered branches.
     """
+    shard: _builtins.str
+    """Name of the only shard whose branches are wanted; empty: all shards."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Tags of the branches, at most 64; empty: all branches."""
@@ -1683,10 +1700,11 @@ class SubscribeRequest(_message.Message):
         cluster_identity: _builtins.int = ...,
         batches: _builtins.bool = ...,
         observe_only: _builtins.bool = ...,
+        shard: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "cluster_identity", b"cluster_identity", "group", b"group", "observe_only", b"observe_only", "region", b"region", "resume_revision", b"resume_revision", "service", b"service", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "cluster_identity", b"cluster_identity", "group", b"group", "observe_only", b"observe_only", "region", b"region", "resume_revision", b"resume_revision", "service", b"service", "shard", b"shard", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

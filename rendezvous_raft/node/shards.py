@@ -1,0 +1,155 @@
+"""Tells which requests this node answers for, and proposes the commands of a shard's life.
+
+The state machine refuses the writes that a shard does not own. Reads are refused here, because a
+shard that lacks a request must never conclude that nothing is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+from rendezvous_raft import errors
+from rendezvous_raft.core import hand_over
+from rendezvous_raft.core.commands import (
+    SHARDS_VERSION,
+    ActivateVersion,
+    AdoptPart,
+    Command,
+    CopyShardMap,
+    PutShard,
+    SealShard,
+    SetShardNote,
+)
+from rendezvous_raft.core.model import State
+from rendezvous_raft.core.shards import owns
+from rendezvous_raft.node.admission import Admission, become_fresh, identity_for
+from rendezvous_raft.node.calls import Freshness
+from rendezvous_raft.node.ports import Clock, IdSource, Replicator
+from rendezvous_raft.node.rejections import wrong_shard
+from rendezvous_raft.node.writes import Writes
+from rendezvous_raft.shard_map import HOME, Shard, ShardMap
+from rendezvous_raft.types import identity_text
+
+_NO_SHARDS = ShardMap()
+
+
+class Shards:
+    """This node as a member of a shard. A single cluster is a home shard with an empty map."""
+
+    def __init__(
+        self,
+        replicator: Replicator,
+        clock: Clock,
+        ids: IdSource,
+        admission: Admission,
+        writes: Writes,
+    ) -> None:
+        self._replicator = replicator
+        self._clock = clock
+        self._ids = ids
+        self._admission = admission
+        self._writes = writes
+
+    @property
+    def name(self) -> str:
+        """The name of this node's shard."""
+        sharding = self._replicator.state.state.sharding
+        return HOME if sharding is None else sharding.name
+
+    @property
+    def map(self) -> ShardMap:
+        """The newest map that this node has."""
+        sharding = self._replicator.state.state.sharding
+        return _NO_SHARDS if sharding is None else sharding.map
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether this shard has stopped answering for good."""
+        sharding = self._replicator.state.state.sharding
+        return sharding is not None and bool(sharding.sealed_at)
+
+    def owns(self, request_id: str) -> bool:
+        """Returns whether this node answers for a request."""
+        return owns(self._replicator.state.state.sharding, request_id)
+
+    def identity_for(self, request_id: str) -> int:
+        """Returns the identity under which this node answers for a request. 0: it does not."""
+        return identity_for(self._replicator, request_id)
+
+    def attribute(self, error: errors.RendezvousError, request_id: str) -> None:
+        """Says in an error of this node whose revision it has.
+
+        A context keeps the first identity that it sees, so it must never see that of another shard.
+        """
+        identity = self.identity_for(request_id)
+        error.cluster_identity = identity_text(identity)
+        if not identity:
+            error.revision = 0
+
+    def refuse_foreign(self, request_id: str) -> None:
+        """Raises `WrongShard` unless this node answers for a request."""
+        if not owns(self._replicator.state.state.sharding, request_id):
+            raise wrong_shard(request_id)
+
+    def refuse_when_sealed(self) -> None:
+        """Raises `WrongShard` on a sealed shard."""
+        if self.is_sealed:
+            raise wrong_shard("")
+
+    async def read(self, *, deadline_s: float) -> State:
+        """Returns the state with every acknowledged change. Use it before any `await`."""
+        await become_fresh(self._replicator, self._admission, Freshness(), deadline_s)
+        return self._replicator.state.state
+
+    async def put(self, shard: Shard, expected_version: int, *, deadline_s: float) -> None:
+        """Adds a shard to the map or changes it. Raises `AlreadyExists` for another version."""
+        identity, now_ms = self._replicator.identity, self._clock.wall_ms()
+        command = PutShard(self._ids.command_id(), expected_version, shard, identity, now_ms)
+        await self._propose(command, deadline_s)
+
+    async def set_note(self, note: str, expected: str, *, deadline_s: float) -> None:
+        """Replaces the scaler's note. Raises `AlreadyExists` if it is not the expected one."""
+        await self._propose(SetShardNote(self._ids.command_id(), expected, note), deadline_s)
+
+    async def copy_map(self, shard_map: ShardMap, *, deadline_s: float) -> None:
+        """Stores a copy of the map. The first one makes this cluster a shard."""
+        command = CopyShardMap(self._ids.command_id(), shard_map, self._replicator.identity)
+        await self._propose(command, deadline_s)
+
+    async def hand_over(
+        self, name: str, first_part: int, *, deadline_s: float
+    ) -> AsyncGenerator[bytes]:
+        """Seals this shard by the deadline, and yields its parts from a number on."""
+        if not (self.is_sealed and self.name == name):
+            await self._propose(SealShard(self._ids.command_id(), name), deadline_s)
+        # What the parts contain is frozen, so a snapshot may replace this state in the meantime.
+        for number, part in enumerate(hand_over.parts(self._replicator.state.state)):
+            if number >= first_part:
+                yield part
+            self._admission.refuse_new_calls()
+            await asyncio.sleep(0)
+
+    async def adopt(self, part: bytes, *, deadline_s: float) -> None:
+        """Takes over one part of a sealed shard."""
+        identity, now_ms = self._replicator.identity, self._clock.wall_ms()
+        await self._propose(AdoptPart(self._ids.command_id(), part, identity, now_ms), deadline_s)
+
+    async def _propose(self, command: Command, deadline_s: float) -> None:
+        """Replicates a command. The first activates its version, so one cluster never does."""
+        state = await self.read(deadline_s=deadline_s)
+        if state.past is None or state.past.identity != identity_text(self._replicator.identity):
+            raise _not_upgraded()
+        if state.version < SHARDS_VERSION:
+            if self._replicator.status().command_version < SHARDS_VERSION:
+                raise _not_upgraded()
+            activate = ActivateVersion(self._ids.command_id(), SHARDS_VERSION)
+            await self._writes.begin(activate, deadline_s).result()
+        await self._writes.begin(command, deadline_s).result()
+
+
+def _not_upgraded() -> errors.Unavailable:
+    return errors.Unavailable(
+        "the cluster is not ready for shards; nothing was changed. It is a second after all"
+        " members are connected and run this version"
+    )

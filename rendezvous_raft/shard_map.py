@@ -1,0 +1,111 @@
+"""The map of the shards, and the ids that name a shard. Nodes and clients share both.
+
+A request with the id `<ULID>@shard.<name>` lives in that shard. All others live in the home shard.
+A retired shard leaves the map, and the home shard answers for its requests.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+HOME = "home"
+"""The name of the first shard, which holds the map and never retires."""
+SHARD_MARK = "@shard."
+SHARD_NAME_PATTERN = "[a-z][a-z0-9-]{0,31}"
+_SHARDED_ID = re.compile(
+    rf"0[1-3][0-9A-HJKMNP-TV-Z]{{24}}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})"
+)
+
+
+def shard_of(request_id: str) -> str:
+    """Returns the name of the shard that a request id names."""
+    found = SHARD_MARK in request_id and _SHARDED_ID.fullmatch(request_id)
+    return found[1] if found else HOME
+
+
+def request_id_in(shard: str, ulid: str) -> str:
+    """Returns the id of a new request in a shard."""
+    return ulid if shard == HOME else f"{ulid}{SHARD_MARK}{shard}"
+
+
+class ShardState(enum.StrEnum):
+    """Where a shard is in its life."""
+
+    JOINING = "joining"
+    """Monitors subscribe to it. It gets no new requests yet."""
+    ACTIVE = "active"
+    DRAINING = "draining"
+    """It serves its requests, and gets no new ones. It may become active again."""
+    RETIRING = "retiring"
+    """It is being sealed and handed over to the home shard. There is no way back."""
+    RETIRED = "retired"
+    """The home shard answers for it. Only listings have this state; the map omits the shard."""
+
+
+class Endpoint(NamedTuple):
+    """Where gRPC clients reach a node of a shard."""
+
+    address: str
+    region: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """One Raft group."""
+
+    name: str
+    state: ShardState
+    identity: int
+    """The identity of its cluster."""
+    endpoints: tuple[Endpoint, ...] = ()
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses of its endpoints."""
+        return tuple(endpoint.address for endpoint in self.endpoints)
+
+    @classmethod
+    def from_message(cls, message: Any) -> Shard:
+        """Reads a `rendezvous.v1.Shard`. A state of a later version counts as draining."""
+        state = message.state if message.state in tuple(ShardState) else ShardState.DRAINING
+        endpoints = tuple(Endpoint(one.address, one.region) for one in message.endpoints)
+        return cls(message.name, ShardState(state), message.identity, endpoints)
+
+    def message_fields(self) -> dict[str, Any]:
+        """Returns the fields of a `rendezvous.v1.Shard`."""
+        return {
+            "name": self.name,
+            "state": self.state.value,
+            "identity": self.identity,
+            "endpoints": [endpoint._asdict() for endpoint in self.endpoints],
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class ShardMap:
+    """The shards that have not retired, the home shard first. Empty for a single cluster."""
+
+    version: int = 0
+    """Rises with each change, by any amount. Of two maps, keep that with the higher version."""
+    shards: tuple[Shard, ...] = ()
+
+    def get(self, name: str) -> Shard | None:
+        """Returns a shard, or None if it has retired or is newer than this map."""
+        return next((shard for shard in self.shards if shard.name == name), None)
+
+    @property
+    def active(self) -> tuple[Shard, ...]:
+        """The shards that get new requests."""
+        return tuple(shard for shard in self.shards if shard.state is ShardState.ACTIVE)
+
+    @classmethod
+    def from_message(cls, message: Any) -> ShardMap:
+        """Reads a `rendezvous.v1.ShardMap`."""
+        return cls(message.version, tuple(map(Shard.from_message, message.shards)))
+
+    def message_fields(self) -> dict[str, Any]:
+        """Returns the fields of a `rendezvous.v1.ShardMap`."""
+        return {"version": self.version, "shards": [one.message_fields() for one in self.shards]}
