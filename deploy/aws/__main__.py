@@ -253,7 +253,9 @@ def status(config: Path) -> None:
         for line, is_healthy in threads.imap(partial(state, account), account.cluster.machines):
             works &= is_healthy
             click.echo(line)
-        for line, is_healthy in threads.imap(partial(groups.state, account), account.cluster.gateways):
+        for line, is_healthy in threads.imap(
+            partial(groups.state, account), account.cluster.gateways
+        ):
             works &= is_healthy
             click.echo(line)
     if not works:
@@ -318,7 +320,12 @@ def update(config: Path, *, yes: bool) -> None:
         absent = creation.absent(account)
         present = tuple(machine for machine in account.cluster.machines if machine not in absent)
         stored = [(step.title, step.do) for step in missing(creation.contents(account, present))]
-        changes = [*stored, *machines.updates(account), *groups.updates(account), *removal.retirements(account)]
+        changes = [
+            *stored,
+            *machines.updates(account),
+            *groups.updates(account),
+            *removal.retirements(account),
+        ]
         change(progress, changes, yes=yes)
         names = ", ".join(machine.name for machine in absent)
         lacking = f"These machines do not exist, and `up` creates them: {names}"

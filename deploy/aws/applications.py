@@ -13,7 +13,16 @@ from typing import Any
 
 from deploy.aws.account import GONE, Account, Change, Step, exists, listed, state_of
 from deploy.aws.cluster import ApplicationVpc, Region, UnusableFile
-from deploy.aws.network import PEERING, active_connection, admission, connection, permission, route, route_tables, rules
+from deploy.aws.network import (
+    PEERING,
+    active_connection,
+    admission,
+    connection,
+    permission,
+    route,
+    route_tables,
+    rules,
+)
 
 TARGET = "VpcPeeringConnectionId"
 RULE = "scripts/ec2 admits "

@@ -62,7 +62,11 @@ def prometheus_settings(cluster: Cluster) -> str:
         for machine in cluster.machines
         if machine.role != "dashboards" and not machine.shard
     ]
-    job: dict[str, object] = {"job_name": "rendezvous", "honor_labels": True, "static_configs": targets}
+    job: dict[str, object] = {
+        "job_name": "rendezvous",
+        "honor_labels": True,
+        "static_configs": targets,
+    }
     if cluster.is_elastic:
         job |= discovery(cluster)
     receivers = cluster.dashboards.alertmanagers if cluster.dashboards else ()

@@ -164,7 +164,9 @@ def firewall(account: Account, region: Region) -> Iterator[Step]:
         ),
     )
     for other in account.cluster.regions if account.cluster.sharded else ():
-        yield admission(account, region, str(other.shard_block), account.cluster.raft_port, "shards")
+        yield admission(
+            account, region, str(other.shard_block), account.cluster.raft_port, "shards"
+        )
 
 
 def admission(account: Account, region: Region, block: str, port: int, text: str) -> Step:

@@ -17,7 +17,7 @@ from deploy.aws.cluster import Machine
 from deploy.aws.network import firewall, reservation
 from deploy.aws.permissions import role_name
 
-LIST = ". /etc/rendezvous/cli.env && rendezvous shard list --output json"
+LIST = ". /etc/rendezvous/cli.env && rendezvous shard list --all --output json"
 
 
 def discover(account: Account) -> None:

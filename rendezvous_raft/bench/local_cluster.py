@@ -70,7 +70,9 @@ async def agreed_leader(cluster: DevCluster) -> DevNode:
     return next(node for node in cluster.nodes if node.name in names)
 
 
-async def until(condition: Callable[[], Awaitable[object]], failure: str) -> None:
+async def until(
+    condition: Callable[[], Awaitable[object]], failure: str, *, interval_s: float = POLL_INTERVAL_S
+) -> None:
     """Polls a condition.
 
     Raises:
@@ -80,7 +82,7 @@ async def until(condition: Callable[[], Awaitable[object]], failure: str) -> Non
     while not await condition():
         if time.monotonic() > deadline_s:
             raise TimeoutError(f"{failure} within {PATIENCE_S:g} s")
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await asyncio.sleep(interval_s)
 
 
 async def metrics_of(addresses: Iterable[str]) -> str:

@@ -41,6 +41,7 @@ from rendezvous_raft.bench.report import Panel, Report, ratio
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import RendezvousContext, use_context
 from rendezvous_raft.devcluster.cluster import MonitorSettings
+from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.stores.redis import RedisServer, connect
 from rendezvous_raft.devcluster.topology import LOOPBACK
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
@@ -283,8 +284,12 @@ async def measure_path(
     systems: Sequence[str],
     loads: Mapping[str, Mapping[str, float]],
     authorization: Authorization = None,
+    shards: Sequence[int] = (1,),
 ) -> Report:
-    """Measures each system with each load. A load has a name, and the arguments of `drive`."""
+    """Measures each system with each load. A load has a name, and the arguments of `drive`.
+
+    Rendezvous runs once with each number of `shards`.
+    """
     security = ""
     if authorization is not None:
         security = f" Nodes use mutual TLS, with authorization = {authorization}."
@@ -295,11 +300,16 @@ async def measure_path(
         + security,
         ("system", "load", "per_s", "p50_ms", "p99_ms", "cpu_ms", "entries", "unary_calls"),
     )
-    for system in systems:
+    if max(shards) > 1:
+        report.setup += " Each shard has three nodes. Shares: of the commands, by leader."
+        report.columns = (*report.columns[:-1], "shards", "shares")
+    for system, count in itertools.product(systems, shards):
         announce(system)
         async with contextlib.AsyncExitStack() as stack:
             own = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
-            await _measure_system(stack, own, report, system, loads, authorization=authorization)
+            await _measure_system(
+                stack, own, report, system, loads, authorization=authorization, shards=count
+            )
     for ours, theirs in itertools.product(report.rows, repeat=2):
         is_pair = "etcd" in theirs["system"] and "etcd" not in ours["system"]
         if is_pair and ours["load"] == theirs["load"]:
@@ -310,7 +320,8 @@ async def measure_path(
                 report.ratios[name] = ratio(ours["per_s"], theirs["per_s"])
     rows = sorted(report.rows, key=lambda row: list(loads).index(row["load"]))
     titles = {"per_s": "posts", "p50_ms": "from write to read", "cpu_ms": "cost of a post"}
-    report.panels = [Panel(title, rows, y, "{system}, {load}") for y, title in titles.items()]
+    label = "{system}, {load}" + ", shards: {shards}" * (max(shards) > 1)
+    report.panels = [Panel(title, rows, y, label) for y, title in titles.items()]
     return report
 
 
@@ -322,6 +333,7 @@ async def _measure_system(
     loads: Mapping[str, Mapping[str, float]],
     *,
     authorization: Authorization,
+    shards: int,
 ) -> None:
     servers, redis_pids = await _start_redis(stack, directory)
 
@@ -336,7 +348,7 @@ async def _measure_system(
     if SYSTEMS[system] is EtcdApplication:
         cluster = await _start_etcd(stack, directory, application)
     else:
-        cluster = await _start_rendezvous(stack, directory, servers, authorization)
+        cluster = await _start_rendezvous(stack, directory, servers, authorization, shards)
     writer, reader = [await application(place, cluster.endpoints, cluster.tls) for place in (0, 1)]
     pids = {"writer": writer.pid, "reader": reader.pid, **cluster.pids, **redis_pids}
     port, posts = await reader.call("listen"), 0
@@ -353,9 +365,17 @@ async def _measure_system(
         }
         counted = {key: now - before[key] for key, now in (await cluster.counters()).items()}
         report.problems += (f"{system}, {name}: {problem}" for problem in tally.problems)
+        commands = [counted.pop(key) for key in list(counted) if key.startswith("commands")]
+        shares = " ".join(f"{ratio(count, sum(commands)):.0%}" for count in commands)
         if name in loads:
             report.rows.append(
-                {"system": system, "load": name, **tally.figures}
+                {
+                    "system": system,
+                    "load": name,
+                    "shards": shards,
+                    "shares": shares,
+                    **tally.figures,
+                }
                 | {"cpu_ms": sum(cpu_ms.values()), "cpu_ms_by_process": cpu_ms}
                 | {"elections": int(counted.pop("elections"))}
                 | {key: tally.each(count) for key, count in counted.items()}
@@ -387,6 +407,7 @@ async def _start_rendezvous(
     directory: Path,
     servers: Sequence[RedisServer],
     authorization: Authorization,
+    shard_count: int,
 ) -> _Coordinator:
     monitors = [
         MonitorSettings(
@@ -396,26 +417,35 @@ async def _start_rendezvous(
     ]
     starting = local_cluster(directory, *monitors, authorization=authorization)
     cluster = await stack.enter_async_context(starting)
-    client = AsyncClient(cluster.nodes[0].grpc_address, credentials=cluster.tls_files())
-    await stack.enter_async_context(client)
+    further = running_shards(cluster, shard_count, report=lambda _event: None)
+    shards = await stack.enter_async_context(further)
+    clients = [
+        AsyncClient(shard.nodes[0].grpc_address, credentials=cluster.tls_files())
+        for shard in shards.values()
+    ]
+    for client in clients:
+        await stack.enter_async_context(client)
 
     async def counters() -> dict[str, float]:
-        pages = [await metrics_of([node.http_address]) for node in cluster.nodes]
+        firsts = [await metrics_of([shard.nodes[0].http_address]) for shard in shards.values()]
+        pages = await metrics_of(n.http_address for shard in shards.values() for n in shard.nodes)
         unary = r'method="(?!Execute|Subscribe|GetClusterStatus)'
         return {
-            "entries": total(pages[0], "rendezvous_raft_commit_index"),
-            "elections": total(pages[0], "rendezvous_raft_term"),
-            "unary_calls": total("\n".join(pages), "rendezvous_grpc_server_started_total", unary),
-            "fsyncs": total("\n".join(pages), "rendezvous_wal_sync_duration_seconds_count"),
-        }
+            "entries": total("\n".join(firsts), "rendezvous_raft_commit_index"),
+            "elections": total("\n".join(firsts), "rendezvous_raft_term"),
+            "unary_calls": total(pages, "rendezvous_grpc_server_started_total", unary),
+            "fsyncs": total(pages, "rendezvous_wal_sync_duration_seconds_count"),
+        } | {f"commands {n}": total(page, "rendezvous_revision") for n, page in enumerate(firsts)}
 
     async def is_settled(posts: int) -> bool:
-        status = await client.cluster_status()
-        return status.requests >= posts and not status.branches_open
+        found = [await client.cluster_status() for client in clients]
+        return sum(s.requests for s in found) >= posts and not any(s.branches_open for s in found)
 
     names = dict(zip(NODES, (node.name for node in cluster.nodes), strict=True))
     names |= {f"monitor {monitor.region}": monitor.name for monitor in monitors}
     pids = {part: cluster.process(name).pid for part, name in names.items()}
+    for shard in list(shards.values())[1:]:
+        pids |= {node.name: shard.process(node.name).pid for node in shard.nodes}
     endpoints = [node.grpc_address for node in cluster.nodes]
     tls = astuple(cluster.tls_files(ClientRole.CLIENT))
     return _Coordinator(endpoints, pids, counters, is_settled, tls)

@@ -1,4 +1,4 @@
-"""`rendezvous bench path`, `throughput`, `wait`, `memory` and `failover`."""
+"""`rendezvous bench path`, `throughput`, `wait`, `memory`, `failover`, `ceilings`, `gateway`."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from rendezvous_raft.bench import capacity
+from rendezvous_raft.bench.ceilings import measure_ceilings, measure_gateway
 from rendezvous_raft.bench.path import CONNECTIONS, measure_path
 from rendezvous_raft.bench.post_notification_report import BenchmarkDirectory
 from rendezvous_raft.bench.report import Report, cell, heading
@@ -89,9 +90,10 @@ def _is_given(*names: str) -> bool:
     return any(ctx.get_parameter_source(name) is not ParameterSource.DEFAULT for name in names)
 
 
-@_command("path", "path --compare etcd --threads", "path --rate 200")
+@_command("path", "path --compare etcd --threads", "path --rate 200 --shards 1,2,4")
 @_number("--rate", (100,), 10_000, "Start posts on schedule, so many per second.")
 @_number("--outstanding", (64, 1_000), OUTSTANDING_MAX, "Keep so many posts in progress.")
+@_number("--shards", (1,), 8, "Raft groups that share the posts.")
 @_duration("5s")
 @click.option(
     "--threads", is_flag=True, help=f"Also measure the synchronous SDK in {CONNECTIONS} threads."
@@ -112,6 +114,7 @@ def path(
     *,
     rate: Sequence[int],
     outstanding: Sequence[int],
+    shards: Sequence[int],
     duration: float,
     threads: bool,
     compare: Sequence[str],
@@ -128,6 +131,8 @@ def path(
         raise click.UsageError("--authorization needs --tls, because roles are in certificates")
     if tls and compare:
         raise click.UsageError("--compare runs etcd without TLS, so it does not go with --tls")
+    if compare and tuple(shards) != (1,):
+        raise click.UsageError("--compare runs one group of etcd, so it does not go with --shards")
     if _is_given("rate") != _is_given("outstanding"):
         rate, outstanding = (rate, ()) if _is_given("rate") else ((), outstanding)
     loads = {f"{n}/s": {"rate": n, "seconds": duration} for n in rate}
@@ -135,7 +140,9 @@ def path(
     systems = ["rendezvous", *["threads"] * threads, *dict.fromkeys(compare)]
     programs = ["redis-server", *["etcd"] * bool(compare)]
     security = {"authorization": authorization or "enforce"} if tls else {}
-    _run(measure_path, output_dir, programs, systems=systems, loads=loads, **security)
+    _run(
+        measure_path, output_dir, programs, systems=systems, loads=loads, shards=shards, **security
+    )
 
 
 @_command("throughput", "throughput --outstanding 64 --regions 2,100", "throughput --evaluation")
@@ -221,6 +228,35 @@ def memory(*, output_dir: Path, **options: object) -> None:
 def failover(*, kills: int, output_dir: Path) -> None:
     """Measure how long writes pause when the leader is killed."""
     _run(capacity.measure_failover, output_dir, kills=kills)
+
+
+@_command("ceilings", "ceilings --processes 4 --file ceilings.toml")
+@_duration("5s")
+@_number("--processes", 1, 64, "Processes that share the load. Use more if there are spare cores.")
+@click.option(
+    "--file",
+    type=click.Path(dir_okay=False, writable=True, path_type=Path),
+    default="ceilings.toml",
+    show_default=True,
+    help="Write the ceilings here, for `rendezvous scale`.",
+)
+def ceilings(*, duration: float, processes: int, file: Path, output_dir: Path) -> None:
+    """Measure the most that a shard, a gateway and a monitor can do.
+
+    Run it on an idle machine of the type that you deploy. Needs redis-server.
+    """
+    if not file.parent.is_dir():
+        raise click.BadParameter(f"{file.parent} is not a directory", param_hint="--file")
+    options = {"seconds": duration, "processes": processes, "file": file}
+    _run(measure_ceilings, output_dir, ["redis-server"], **options)
+
+
+@_command("gateway", "gateway --outstanding 256")
+@_number("--outstanding", 64, OUTSTANDING_MAX, "Calls in progress.")
+@_duration("3s")
+def gateway(*, outstanding: int, duration: float, output_dir: Path) -> None:
+    """Measure what a unary call costs a node, with a gateway and without."""
+    _run(measure_gateway, output_dir, seconds=duration, outstanding=outstanding)
 
 
 def _run(

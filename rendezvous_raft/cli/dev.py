@@ -8,8 +8,8 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -39,10 +39,13 @@ from rendezvous_raft.devcluster.cluster import (
 )
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeFailed
+from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies, check_ports
+from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.inputs import parse_list
 
 NODES_MAX = 15
+SHARDS_MAX = 8
 REPLICATION_DELAY_MS = 1_000
 """Long enough that a reader who does not wait finds nothing, even if people start it by hand."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -96,6 +99,7 @@ def parse_latencies(
 
 DEV_EPILOG = examples(
     "rendezvous dev",
+    "rendezvous dev --shards 2",
     "rendezvous dev --monitors rendezvous-monitor.toml",
     "rendezvous dev --services orders,invoices --replication-delay-ms 200",
     "rendezvous dev --rtt-ms eu-us=80,eu-ap=160,us-ap=140 --no-store",
@@ -109,6 +113,14 @@ DEV_EPILOG = examples(
     type=click.IntRange(1, NODES_MAX),
     metavar="N",
     help="Number of nodes. They are named n1, n2, …  [default: one per region]",
+)
+@click.option(
+    "--shards",
+    type=click.IntRange(1, SHARDS_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Number of Raft groups that share the requests. Each has --nodes nodes.",
 )
 @click.option(
     "--regions",
@@ -193,6 +205,7 @@ def dev(
     /,
     *,
     nodes: int | None,
+    shards: int,
     regions: tuple[str, ...],
     services: tuple[str, ...],
     replication_delay_ms: int,
@@ -223,7 +236,7 @@ def dev(
     nodes = nodes or len(regions)
     latencies = parse_latencies(rtt_ms, regions=regions)
     try:
-        check_ports(count=max(nodes, len(regions)), base_port=base_port)
+        check_ports(count=max(nodes, len(regions)) * shards, base_port=base_port)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--base-port") from None
     # Only child processes use these. If one is missing, this process says what to install.
@@ -248,7 +261,7 @@ def dev(
             if no_store or watches
             else StoreSettings(services=services, replication_delay_s=replication_delay_ms / 1_000),
         )
-        asyncio.run(_serve(session, settings, temporary=temporary, as_json=as_json))
+        asyncio.run(_serve(session, settings, shards, temporary=temporary, as_json=as_json))
 
 
 def _read_watches(ctx: click.Context, file: Path) -> tuple[dict[str, object], ...]:
@@ -281,23 +294,31 @@ def _read_watches(ctx: click.Context, file: Path) -> tuple[dict[str, object], ..
 
 
 async def _serve(
-    session: Session, settings: ClusterSettings, *, temporary: bool, as_json: bool
+    session: Session, settings: ClusterSettings, count: int, *, temporary: bool, as_json: bool
 ) -> None:
     """Starts the cluster, prints its addresses, and runs it until a signal arrives."""
     started_s = time.monotonic()
-    cluster = DevCluster(settings, report=partial(_print_event, as_json=as_json))
+    report = partial(_print_event, as_json=as_json)
+    cluster, further = DevCluster(settings, report=report), AsyncExitStack()
+
+    async def start() -> dict[str, DevCluster]:
+        await cluster.start()
+        return await further.enter_async_context(running_shards(cluster, count, report=report))
+
     with stop_event() as stop:
-        starting = asyncio.create_task(cluster.start())
+        starting = asyncio.create_task(start())
         stopping = asyncio.create_task(stop.wait())
         try:
             await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
             if starting.done():
-                starting.result()
+                shards = starting.result()
                 start_s = time.monotonic() - started_s
                 if as_json:
-                    print_json_line(_addresses(cluster, settings))
+                    print_json_line(_addresses(cluster, settings) | _shard_addresses(shards))
                 elif not session.quiet:
-                    click.echo(banner(cluster, settings, start_s, temporary=temporary))
+                    click.echo(
+                        banner(cluster, settings, start_s, temporary=temporary, shards=shards)
+                    )
                 await stopping
         except PortsTaken as error:
             raise fail(
@@ -308,7 +329,7 @@ async def _serve(
                 exit_code=ExitCode.FAILED,
                 effect="nothing was started",
             ) from None
-        except (NodeFailed, OSError) as error:
+        except (NodeFailed, OSError, RendezvousError) as error:
             raise fail(
                 session,
                 str(error),
@@ -320,7 +341,7 @@ async def _serve(
             starting.cancel()
             stopping.cancel()
             await asyncio.wait((starting, stopping))
-            await cluster.stop()
+            await asyncio.gather(cluster.stop(), further.aclose())
 
 
 def _addresses(cluster: DevCluster, settings: ClusterSettings) -> dict[str, object]:
@@ -351,6 +372,12 @@ def _addresses(cluster: DevCluster, settings: ClusterSettings) -> dict[str, obje
     return fields
 
 
+def _shard_addresses(shards: Mapping[str, DevCluster]) -> dict[str, object]:
+    """Returns the nodes of every shard as a JSON field, or nothing for one cluster."""
+    nodes = {name: _addresses(one, one.settings)["nodes"] for name, one in shards.items()}
+    return {"shards": nodes} if len(shards) > 1 else {}
+
+
 def _console_url(cluster: DevCluster) -> str:
     return f"http://{cluster.nodes[0].http_address}/console/"
 
@@ -366,7 +393,12 @@ def _compat_addresses(node: DevNode) -> dict[str, str]:
 
 
 def banner(
-    cluster: DevCluster, settings: ClusterSettings, start_s: float, *, temporary: bool
+    cluster: DevCluster,
+    settings: ClusterSettings,
+    start_s: float,
+    *,
+    temporary: bool,
+    shards: Mapping[str, DevCluster] | None = None,
 ) -> str:
     """Returns the text for people when everything is ready: addresses, and what to try next."""
     version = installed_versions().get("rendezvous-raft", "")
@@ -374,6 +406,11 @@ def banner(
         f"Rendezvous {version} is ready after {start_s:.1f} s. Press Ctrl-C to stop it.",
         "",
         *_address_lines(cluster, settings.regions),
+        *(
+            f"  shard {name}: {one.endpoints}"
+            for name, one in (shards or {}).items()
+            if one is not cluster
+        ),
         "",
         f"Console: {_console_url(cluster)}",
     ]

@@ -78,7 +78,9 @@ def _positive(number: float) -> float:
 
 def _duration(name: str, default: str, text: str) -> _Decorator:
     text = f"{text}  [default: {default}]"
-    return click.option(name, type=DURATION, default=default, callback=_parsed(_positive), help=text)
+    return click.option(
+        name, type=DURATION, default=default, callback=_parsed(_positive), help=text
+    )
 
 
 def _load_options(command: Any) -> Any:
@@ -130,7 +132,9 @@ def plan(
     home = run(session, ShardAdmin(session.connect, session.endpoints).describe, writes=False)
     try:
         shards = shards_of(home, run(session, source.shard_loads, writes=False))
-        others = run(session, lambda: source.other_loads(identity_text(home.identity)), writes=False)
+        others = run(
+            session, lambda: source.other_loads(identity_text(home.identity)), writes=False
+        )
     except NoMetrics as error:
         next_step = "check --prometheus"
         raise fail(session, str(error), next_step=next_step, exit_code=ExitCode.FAILED) from None

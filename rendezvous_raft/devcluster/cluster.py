@@ -20,7 +20,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
 from secrets import token_hex
@@ -133,6 +133,8 @@ class ClusterSettings:
     ready_timeout_s: float = READY_TIMEOUT_S
     watches: tuple[Mapping[str, object], ...] = field(default=(), repr=False)
     """Without a `store`: the `watch` tables for the process `MONITOR`."""
+    shard: str = ""
+    """Makes it a further shard of the cluster in `data_dir`, with its id and its authority."""
 
 
 class NodeChange(enum.Enum):
@@ -207,6 +209,11 @@ class DevCluster:
         self._store: DevStore | None = None
         self._links: dict[tuple[str, str], DelayLink] = {}
         self._supervisors: list[asyncio.Task[None]] = []
+
+    @property
+    def settings(self) -> ClusterSettings:
+        """The cluster that this runs."""
+        return self._settings
 
     @property
     def nodes(self) -> tuple[DevNode, ...]:
@@ -306,6 +313,8 @@ class DevCluster:
             base_port=settings.base_port,
             compat=settings.compat,
         )
+        if settings.shard:
+            self._nodes = tuple(replace(n, name=f"{settings.shard}-{n.name}") for n in self._nodes)
         store_plan = None
         if settings.store is not None:
             store_plan = plan_store(regions=settings.regions, base_port=settings.base_port)
@@ -367,7 +376,8 @@ class DevCluster:
             raise failures.exceptions[0] from None
 
     async def _write_config(self, node: DevNode, cluster_id: str) -> Path:
-        directory = self._settings.data_dir / node.name
+        shard = self._settings.shard and f"shards/{self._settings.shard}"
+        directory = self._settings.data_dir / shard / node.name
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         tls = None
         if self._certificates is not None:

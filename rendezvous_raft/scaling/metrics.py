@@ -24,7 +24,9 @@ class ScalerMetrics:
         )
         for kind, value in ceilings.by_kind.items():
             ceiling.labels(kind).set(value)
-        registry.gauge("scaler_target", "The share of its ceiling that each should use.").set(target)
+        registry.gauge("scaler_target", "The share of its ceiling that each should use.").set(
+            target
+        )
         self._load = registry.gauge(
             "scaler_shard_load", "Branches registered and closed per second.", ["shard"]
         )

@@ -129,7 +129,16 @@ class Scaler:
             self._log.info("decided", **asdict(step), why=decision.reason, load=round(shards.load))
         elif not self._is_own and unchanged_s < LEASE_INTERVALS * self._interval_s:
             return f"another scaler has begun to {step.action} {step.shard}"
+        elif step.action == "retire" and self._is_needed_again(step.shard, home, shards):
+            await self._abandon()
+            step = Step("add", step.shard)
+            home = await self._admin.describe()  # the hand-over may just have begun
         return await self._advance(step, home)
+
+    def _is_needed_again(self, name: str, home: ShardDescription, shards: Shards) -> bool:
+        listed = home.map.get(name)
+        is_draining = listed is not None and listed.state is ShardState.DRAINING
+        return is_draining and self._policy.needed(shards.load) > len(shards.active)
 
     async def _advance(self, step: Step, home: ShardDescription) -> str:
         """Claims or renews a step in the map and works on it, or records that it is done."""
@@ -137,7 +146,9 @@ class Scaler:
         if self._work is not None and is_done:
             work, self._work = self._work, None
             work.result()
-        note = json.dumps({"step": None if is_done else asdict(step), "token": secrets.token_hex(8)})
+        note = json.dumps(
+            {"step": None if is_done else asdict(step), "token": secrets.token_hex(8)}
+        )
         if not await self._admin.set_note(note, expected=self._note):
             await self._abandon()
             return "another scaler was faster"
@@ -150,16 +161,15 @@ class Scaler:
         return f"in progress: {step.action} {step.shard}"
 
     async def _take(self, step: Step, home: ShardDescription) -> None:
-        """Does what is left of a step. A shard that an operator has drained is not added again."""
+        """Does what is left of a step. A hand-over that has begun is always finished."""
         name, listed = step.shard, home.map.get(step.shard)
         is_retired = any(shard.name == name for shard in home.retired)
-        if step.action == "add" and not is_retired:
-            if listed is None:
-                await self._admin.add(name, await self._provider.start(name))
-            elif listed.state is ShardState.JOINING:
-                await self._admin.add(name, listed.addresses)
+        serves = listed is not None and listed.state is not ShardState.RETIRING
+        if step.action == "add" and (serves or not (listed or is_retired)):
+            endpoints = listed.addresses if listed else await self._provider.start(name)
+            await self._admin.add(name, endpoints)
             return
-        if listed is not None and listed.state is not ShardState.RETIRING:
+        if serves:
             await self._admin.drain(name)
             await asyncio.sleep(self._drain_s)
         await self._admin.retire(name)
