@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -24,6 +25,8 @@ from rendezvous_raft.errors import (
     RendezvousError,
     Unauthenticated,
 )
+from rendezvous_raft.shard_map import HOME, Shard, shard_of
+from rendezvous_raft.types import identity_text
 
 ASK_TIMEOUT_S = 3.0
 """Time that each member has to answer."""
@@ -112,6 +115,38 @@ async def ask_as_allowed(session: Session, *, only_first: bool = False) -> tuple
             if answer.refusal is not None:
                 raise answer.refusal
     return answers
+
+
+async def ask_shards(session: Session) -> dict[str, tuple[MemberAnswer, ...]]:
+    """Does what `ask_as_allowed` does, for each shard. A single cluster has the name ""."""
+    own = await ask_as_allowed(session)
+    known = {answer.address: answer.status.cluster_identity for answer in own if answer.status}
+    shards = await shards_at(replace(session, endpoints=",".join(known))) if known else ()
+
+    async def ask(shard: Shard) -> tuple[MemberAnswer, ...]:
+        if identity_text(shard.identity) in known.values():
+            return own
+        return await ask_members(session_for(session, shard))
+
+    answers = await asyncio.gather(*map(ask, shards))
+    return {shard.name: found for shard, found in zip(shards, answers, strict=True)} or {"": own}
+
+
+async def shards_at(session: Session) -> tuple[Shard, ...]:
+    """Returns the shards, or none for a single cluster. Works without a leader or the home shard."""
+    async with session.connect(session.endpoints) as client:
+        found = await client.shard_map(timeout=ASK_TIMEOUT_S * len(session.endpoint_list))
+    if home := found.get(HOME):  # the copies of other shards may be stale
+        with suppress(RendezvousError):
+            async with session.connect(",".join(home.addresses)) as client:
+                newer = await client.shard_map(timeout=ASK_TIMEOUT_S)
+            found = max(found, newer, key=lambda one: one.version)
+    return found.shards
+
+
+def session_for(session: Session, shard: Shard) -> Session:
+    """Returns a session with the nodes of a shard as its endpoints."""
+    return replace(session, endpoints=",".join(shard.addresses))
 
 
 def newest_status(answers: Sequence[MemberAnswer]) -> ClusterDescription | None:
@@ -219,6 +254,9 @@ async def report_of_all_nodes(
     Each node has `ASK_TIMEOUT_S` to reach the revision of `description` and answer. A node that
     does not is part of the result, with its problem.
     """
+    if (name := shard_of(description.request_id)) != HOME:
+        owners = {shard.name: session_for(session, shard) for shard in await shards_at(session)}
+        session = owners.get(name) or owners.get(HOME, session)
     members = await ask_members(session)
     others = [member for member in members if not member.name or member.name != description.node]
 

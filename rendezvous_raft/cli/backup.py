@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rendezvous_raft import syncing
+from rendezvous_raft.cli.all_nodes import session_for, shards_at
 from rendezvous_raft.cli.offline import inspect_snapshot
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.server import load_config
@@ -36,6 +37,7 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.errors import NoLeader, RendezvousError, Unavailable
 from rendezvous_raft.membership import MemberConfig
+from rendezvous_raft.shard_map import HOME
 from rendezvous_raft.types import NodeName, Region
 
 if TYPE_CHECKING:
@@ -124,26 +126,59 @@ def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None
 
     The backup contains every write that was acknowledged before the command began. FILE appears
     only when it is complete and on disk. `sha256sum FILE` prints the digest that this command
-    prints.
+    prints. With shards, FILE has the home shard, and FILE.NAME each other one.
     """
     session = session_of(ctx)
+    _refuse_existing(session, file, force=force)
+    shards = run(session, lambda: shards_at(session), writes=False)
+    if not shards:
+        _print_fields(session, _save(session, file, force=force, local=local))
+        return
+    files = {one.name: file if one.name == HOME else Path(f"{file}.{one.name}") for one in shards}
+    for own in files.values():
+        _refuse_existing(session, own, force=force)
+    saved = []
+    # The home shard comes last, so that it has what a shard hands over in the meantime.
+    for shard in reversed(shards):
+        try:
+            fields = _save(session_for(session, shard), files[shard.name], force=force, local=local)
+        except click.exceptions.Exit as end:  # it has printed the error
+            if end.exit_code == ExitCode.INTERRUPTED:
+                raise
+        else:
+            saved.append({"shard": shard.name, **fields})
+            del files[shard.name]
+    columns = ("shard", "file", "revision", "size_bytes", "sha256")
+    rows = tuple(tuple(str(one[key]) for key in columns) for one in saved)
+    session.print_answer({"shards": saved, "complete": not files}, Table(columns, rows), lines=saved)
+    if files:
+        raise fail(
+            session,
+            f"the backup lacks these shards: {', '.join(files)}",
+            next_step="correct the errors above, and run the command again with --force",
+            exit_code=ExitCode.FAILED,
+            effect=f"{len(saved)} of {len(shards)} shards were saved",
+        )
 
-    def refuse_existing() -> None:
-        if file.exists() and not force:
-            raise fail(
-                session,
-                f"{file} exists",
-                next_step="choose another name, or replace the file with --force",
-                exit_code=ExitCode.USAGE,
-            )
 
-    refuse_existing()
+def _refuse_existing(session: Session, file: Path, *, force: bool) -> None:
+    if file.exists() and not force:
+        raise fail(
+            session,
+            f"{file} exists",
+            next_step="choose another name, or replace the file with --force",
+            exit_code=ExitCode.USAGE,
+        )
+
+
+def _save(session: Session, file: Path, *, force: bool, local: bool) -> dict[str, object]:
+    """Saves the backup of one cluster, and returns what it contains."""
     try:
         with _temporary_beside(file) as (part, temporary):
             fields = run(session, lambda: _receive(session, part, local=local), writes=False)
             part.flush()
             syncing.sync(part.fileno())
-            refuse_existing()
+            _refuse_existing(session, file, force=force)
             temporary.rename(file)
         _sync_names(file.parent)
     except OSError as error:
@@ -154,7 +189,7 @@ def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None
             exit_code=ExitCode.FAILED,
             effect="the backup was not saved",
         ) from None
-    _print_fields(session, {"file": str(file), **fields})
+    return {"file": str(file), **fields}
 
 
 @contextmanager

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import click
 
-from rendezvous_raft.cli.all_nodes import ASK_TIMEOUT_S, MemberAnswer, ask_as_allowed, leader_of
+from rendezvous_raft.cli.all_nodes import ASK_TIMEOUT_S, MemberAnswer, ask_as_allowed, ask_shards, leader_of
 from rendezvous_raft.cli.backup import recover, take
 from rendezvous_raft.cli.check_perf import perf
 from rendezvous_raft.cli.options import DURATION
@@ -29,6 +29,7 @@ from rendezvous_raft.cli.session import (
 from rendezvous_raft.client import MemberSpec
 from rendezvous_raft.client.results import ClusterDescription, DigestResult, MemberDescription
 from rendezvous_raft.errors import AlreadyExists, RendezvousError, Unavailable
+from rendezvous_raft.shard_map import HOME
 from rendezvous_raft.types import Standing
 
 DIGEST_ATTEMPTS_MAX = 5
@@ -95,14 +96,19 @@ def check() -> None:
 def health(ctx: click.Context, /, *, local: bool, wait: float) -> None:
     """Check that every member can serve clients, and show why one cannot.
 
-    Runs the checks of /readyz on the nodes of --endpoints and on all members that they name.
+    Runs the checks of /readyz on the nodes of --endpoints and on all members that they name, in all
+    shards.
 
     Exit status 0: all are healthy. 1: at least one is not, or does not answer. 3: none answers.
     """
     session = session_of(ctx)
     end_s = time.monotonic() + wait
+
+    async def ask() -> dict[str, tuple[MemberAnswer, ...]]:
+        return {"": await ask_as_allowed(session, only_first=True)} if local else await ask_shards(session)
+
     while True:
-        answers = run(session, lambda: ask_as_allowed(session, only_first=local), writes=False)
+        names, answers = _flatten(run(session, ask, writes=False))
         if time.monotonic() >= end_s or not any(answer.problem for answer in answers):
             break
         time.sleep(POLL_INTERVAL_S)
@@ -121,17 +127,35 @@ def health(ctx: click.Context, /, *, local: bool, wait: float) -> None:
         }
         for answer in answers
     ]
+    table, lines = _with_shards(names, table, fields)
     healthy = not any(answer.problem for answer in answers)
     session.print_answer(
-        {"healthy": healthy, "members": fields},
+        {"healthy": healthy, "members": lines},
         table,
-        lines=fields,
+        lines=lines,
         text=lines_with_problems(table),
     )
     if not any(answer.status for answer in answers):
         ctx.exit(ExitCode.UNREACHABLE)
     if not healthy:
         ctx.exit(ExitCode.FAILED)
+
+
+def _flatten(shards: Mapping[str, Sequence[MemberAnswer]]) -> tuple[list[str], list[MemberAnswer]]:
+    """Returns the shard of each answer, and the answers."""
+    names = [name for name, answers in shards.items() for _ in answers]
+    return names, [answer for answers in shards.values() for answer in answers]
+
+
+def _with_shards(
+    names: Sequence[str], table: Table, fields: Sequence[Mapping[str, object]]
+) -> tuple[Table, Sequence[Mapping[str, object]]]:
+    """Adds the shard of each member before its problem. Changes nothing for a single cluster."""
+    if not any(names):
+        return table, fields
+    rows = tuple((*row[:-1], name, row[-1]) for name, row in zip(names, table.rows, strict=True))
+    lines = [{**one, "shard": name} for name, one in zip(names, fields, strict=True)]
+    return Table((*table.headings[:-1], "shard", "problem"), rows), lines
 
 
 _WIDE = click.option("--wide", is_flag=True, help="Show all columns, as in a pipe.")
@@ -142,25 +166,27 @@ _WIDE = click.option("--wide", is_flag=True, help="Show all columns, as in a pip
 @shared_options
 @click.pass_context
 def status(ctx: click.Context, /, *, wide: bool) -> None:
-    """Show the state of every member.
+    """Show the state of every member, in all shards.
 
     Asks the nodes of --endpoints, and then all members that they name. Exit status 0 only means
     that at least one member answered. `rendezvous check health` checks all of them.
     """
     session = session_of(ctx)
-    answers = run(session, lambda: ask_as_allowed(session), writes=False)
+    shards = run(session, lambda: ask_shards(session), writes=False)
+    names, answers = _flatten(shards)
+    home = shards.get(HOME) or tuple(answers)
     headings = ("name", "region", "gRPC", "cluster", "role", "term", "leader", "revision", "commit",
                 "applied", "log", "requests", "open", "waits", "state", "version", "health",
                 "problem")  # fmt: skip
     table = Table(headings, tuple(_status_row(answer) for answer in answers))
-    usual = ("name", "region", "gRPC", "role", "revision", "waits", "health")
-    fields = [_status_fields(answer) for answer in answers]
-    leader = leader_of(answers)
+    usual = ("name", "region", "gRPC", "role", "revision", "waits", "health", *["shard"] * any(names))
+    table, fields = _with_shards(names, table, [_status_fields(answer) for answer in answers])
+    leader = leader_of(home)
     session.print_answer(
         {"leader": leader.name if leader else None, "members": fields},
         table,
         lines=fields,
-        text=[*lines_with_problems(table, *(() if wide else usual)), *_preference_lines(answers)],
+        text=[*lines_with_problems(table, *(() if wide else usual)), *_preference_lines(home)],
     )
     if not any(answer.status for answer in answers):
         raise _no_node(session)

@@ -14,6 +14,7 @@ from click.testing import Result
 from rendezvous_raft.client import AsyncClient, results
 from rendezvous_raft.context import RequestScope, current_context
 from rendezvous_raft.errors import NoLeader
+from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import BranchKind, Role, Standing, Status
 
 Invoke = Callable[..., Result]
@@ -182,6 +183,9 @@ class FakeClient:
             return answer
 
         return call
+
+    async def shard_map(self, **_: Any) -> ShardMap:
+        return ShardMap()
 
     def request(self, request_id: str | None = None) -> RequestScope:
         return RequestScope(request_id or "a-new-id", zone=None)
