@@ -46,6 +46,8 @@ VARIABLES = frozenset(
         *("MEMBERS", "METRICS_NAMES_MAX", "NAME", "PARANOID", "RAFT_ADDRESS", "RAFT_TLS_CA"),
         *("RAFT_TLS_CERT", "RAFT_TLS_KEY", "READY_LAG_MAX", "REFLECTION", "TIMERS", "WATCH"),
         *("PREFERRED_LEADER_DELAY_S", "PREFERRED_LEADER_REGIONS"),
+        # Gateways
+        *("BATCH_DELAY_S",),
         # The project's own tests
         *("CRASH_POINTS", "REQUIRE_SERVERS"),
     }

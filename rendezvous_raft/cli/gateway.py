@@ -53,6 +53,11 @@ EPILOG = examples(
     "--grpc-tls-client-ca", type=_FILE, help="Authorities that sign for clients and for nodes."
 )
 @setting_option(
+    "--batch-delay-s",
+    metavar="SECONDS",
+    help="Under load, how long a call may wait for its batch.  [default: 5ms]",
+)
+@setting_option(
     "--drain-timeout-s",
     metavar="SECONDS",
     help="Time for calls in progress to finish at the shutdown.  [default: 10]",

@@ -38,6 +38,7 @@ from rendezvous_raft.server.api.health import CheckResult, HealthReport, HealthS
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
 from rendezvous_raft.server.build import SERVICES, product_version
+from rendezvous_raft.server.gateway.batching import Batching
 from rendezvous_raft.server.gateway.settings import GatewayConfig, tls_files
 from rendezvous_raft.server.process.grpc_server import create_grpc_server
 from rendezvous_raft.server.process.security import check_gateway, client_credentials
@@ -85,10 +86,10 @@ class Gateway:
         self._calls = registry.counter(
             "gateway_calls", "Calls that the gateway has passed on, by shard.", ["shard"]
         ).labels("home")
-        self._in_progress = 0
+        self._batching = Batching(config.batch_delay_s)
         registry.gauge(
             "gateway_calls_in_progress", "Calls that wait for the answer of a node."
-        ).set_function(lambda: self._in_progress)
+        ).set_function(lambda: self._batching.in_progress)
 
     async def start(self) -> None:
         """Starts to serve. Does not wait for the nodes.
@@ -153,11 +154,8 @@ class Gateway:
 
         async def unary(name: str, request: Any, call: Call) -> Any:
             self._calls.inc()
-            self._in_progress += 1
-            try:
+            async with self._batching:
                 return await forwarder.unary(name, request, call)
-            finally:
-                self._in_progress -= 1
 
         # The nodes apply their own limits, so these are the most that their settings allow.
         call_s = CALL_TIMEOUT_CEILING_MS / 1000
