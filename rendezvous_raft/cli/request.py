@@ -440,7 +440,7 @@ class _Selection:
     def closes(self, description: RequestDescription) -> list[CloseSpec]:
         """Returns the closes for the selected branches of a description."""
         return [
-            CloseSpec(branch.branch_id, self.region, all_regions=not self.region)
+            CloseSpec(branch.branch_id, self.region, not self.region, description.request_id)
             for branch in description.branches
             if self._includes(branch)
         ]

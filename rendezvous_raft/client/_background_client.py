@@ -49,6 +49,7 @@ class _BackgroundTransport(AsyncTransport):
     def __init__(self, shared: Transport, *, may_delay: bool) -> None:
         self._shared = shared
         self._may_delay = may_delay
+        self.router = shared.router
         self._files = shared._files  # noqa: SLF001 - the same class
         self._shares_streams = shared._shares_streams  # noqa: SLF001 - the same class
 
@@ -78,7 +79,9 @@ class _BackgroundTransport(AsyncTransport):
             sent = stub.future(call.request, timeout=timeout_s)
             sent.add_done_callback(lambda _: thread.call_soon_threadsafe(resume))
             await suspend()
-            return sent.result()
+            response = sent.result()
+        self._note_shards(call, attempt, sent)
+        return response
 
     async def pause(self, seconds: float) -> None:
         """Waits before the next attempt of a call."""

@@ -22,6 +22,7 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import _answers, evidence, results
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client._policy import Attempt, CallKind
+from rendezvous_raft.client._shards import ANY, shard_named_by
 from rendezvous_raft.client.arguments import BranchSpec, OnMissing, OnTimeout, Seconds
 from rendezvous_raft.context import (
     LOST,
@@ -29,7 +30,6 @@ from rendezvous_raft.context import (
     Session,
     check_cluster_identity,
     current_session,
-    fold_revision,
     process_uses_contexts,
 )
 from rendezvous_raft.errors import (
@@ -41,6 +41,7 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.inputs import parse_bool
 from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX, REQUIRED_BRANCHES_MAX, NodeLimits
+from rendezvous_raft.shard_map import HOME, shard_of
 from rendezvous_raft.types import Consistency, Status, WaitOutcome, identity_text
 
 if TYPE_CHECKING:
@@ -152,6 +153,7 @@ TRANSFER_LEADERSHIP = _admin(
 )
 INIT_CLUSTER = _admin("InitCluster", admin.InitClusterResponse, _answers.founded)
 LIST_SERVICES = _admin("ListServices", admin.ListServicesResponse, lambda page: page, CallKind.READ)
+SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answer, CallKind.READ)
 FORGET_SERVICE = _admin(
     "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
 )
@@ -183,6 +185,8 @@ class Call(Generic[AnswerT, ResultT]):
     """How long the node waits for something that is not registered yet. None: not at all."""
     may_delay: bool = False
     """Whether the node may keep the write for a later log entry."""
+    shard: str | None = None
+    """Where the call goes. None: where the request says, or to the only cluster."""
     size_bytes: int = 0
     _started_at: float = 0.0
 
@@ -233,8 +237,24 @@ class Call(Generic[AnswerT, ResultT]):
                 self.registers + seen, revision=revision, cluster_identity=cluster
             )
         else:
-            fold_revision(revision, cluster)
+            self._fold(revision, cluster)
         return result
+
+    def _fold(self, revision: int, cluster_identity: str) -> None:
+        """Raises the revision of the current context, unless the answer is from another shard.
+
+        A context keeps the first identity that it sees, and ignores the revisions of others.
+        """
+        session = current_session()
+        if session is None:
+            return
+        if session is not self.session and not session.cluster_identity:
+            shard = shard_named_by(self.request)
+            if shard == ANY and self.shard is None:
+                shard = HOME  # the client knows no other
+            if shard != shard_of(session.request_id):
+                return
+        session.fold(revision, cluster_identity)
 
     def fail(self, error: RendezvousError) -> None:
         """Stores in the context what the error proves.
@@ -243,7 +263,7 @@ class Call(Generic[AnswerT, ResultT]):
         it.
         """
         if error.revision is not None:
-            fold_revision(_proven_by_read(error.revision), error.cluster_identity)
+            self._fold(_proven_by_read(error.revision), error.cluster_identity)
         if not self.registers:
             return
         if not error.definite:
@@ -288,7 +308,9 @@ def find_request(request_id: str | None) -> tuple[str, Session | None]:
     return checked_id("request_id", request_id), None
 
 
-def find_or_start_request(request_id: str | None, ids: IdFactory) -> tuple[str, Session | None]:
+def find_or_start_request(
+    request_id: str | None, new_id: Callable[[], str]
+) -> tuple[str, Session | None]:
     """Returns the request of a registration, like `find_request`.
 
     A process that has never used a context cannot have lost one. It passes request ids by hand, so
@@ -302,7 +324,7 @@ def find_or_start_request(request_id: str | None, ids: IdFactory) -> tuple[str, 
             FutureWarning,
             stacklevel=3,
         )
-        return ids.request_id(), None
+        return new_id(), None
     return find_request(request_id)
 
 

@@ -30,6 +30,7 @@ from rendezvous_raft.client._pipeline import Pipeline, timer
 from rendezvous_raft.errors import Unavailable
 
 if TYPE_CHECKING:
+    from rendezvous_raft.client._shards import Router
     from rendezvous_raft.tls.client_files import WatchedFiles
 
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
@@ -159,8 +160,10 @@ class Connections:
         open_channel: Callable[[str], grpc.Channel],
         files: WatchedFiles | None = None,
         metadata: Metadata = (),
+        router: Router | None = None,
     ) -> None:
         self.metadata = metadata
+        self.router = router
         self._open_channel = open_channel
         self._files = files
         self.reloaded_at = -math.inf
@@ -342,6 +345,10 @@ class _Link:
     def answered(self, delay_s: float) -> None:
         self._connection.answered()
         self._connections.node_delay_s = delay_s
+
+    def shards_reported(self, message: bytes) -> None:
+        if (router := self._connections.router) is not None:
+            router.reported(self._key[0], message)
 
     def timed_out(self, started_at: float) -> None:
         if self._connection.is_dead(started_at):

@@ -93,6 +93,9 @@ class Link(Protocol):
     def answered(self, delay_s: float) -> None:
         """The node has answered a call. At present, it delays writes for so long if it may."""
 
+    def shards_reported(self, message: bytes) -> None:
+        """The node has sent its map, serialized. Empty: it has none."""
+
     def timed_out(self, started_at: float) -> None:
         """A call that began at this time got no answer."""
 
@@ -443,6 +446,8 @@ class Pipeline:
     def _deliver(self, stream: _Stream, response: pb.ExecuteResponse) -> None:
         answered: list[AnyItem] = []
         self._link.answered(response.delay_ms / 1_000)
+        if not stream.has_answered or response.HasField("shard_map"):
+            self._link.shards_reported(response.shard_map.SerializeToString())
         with self._lock:
             stream.has_answered = True
             for result in response.results:

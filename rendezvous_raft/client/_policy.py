@@ -182,6 +182,10 @@ class Endpoints:
             self._failures[name] = 0
             self._resting_until[name] = 0.0
 
+    def have_all_failed(self, since: float) -> bool:
+        """Returns whether each endpoint has failed since a time, and has not recovered."""
+        return all(self._failures[n] and self._resting_until[n] > since for n in self.names)
+
     def note(self, name: str, error: RendezvousError, now: float) -> None:
         """Notes what a failed call says about its endpoint."""
         if _is_fault_of_endpoint(error):

@@ -38,6 +38,7 @@ from rendezvous_raft.client._errors import FailedCall, error_from_call, error_fr
 from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
 from rendezvous_raft.client._pipeline import Item, Pipeline
 from rendezvous_raft.client._policy import Attempt, CallKind
+from rendezvous_raft.client._shards import MAP_KEY, Router
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -108,6 +109,8 @@ class Transport:
     _files: WatchedFiles | None = None
     metadata: Metadata = ()
     """What a relay adds to each gRPC call. Set it before the first one."""
+    router: Router | None = None
+    """Receives the maps that nodes send. Set it before the first call."""
 
     def __init__(
         self, credentials: grpc.ChannelCredentials | ClientTlsFiles | None, *, pipeline: bool
@@ -133,7 +136,7 @@ class Transport:
         pid = os.getpid()
         connections = self._by_process.get(pid)
         if connections is None:
-            new = Connections(self._open_channel, self._files, self.metadata)
+            new = Connections(self._open_channel, self._files, self.metadata, self.router)
             connections = self._by_process.setdefault(pid, new)
             weakref.finalize(self, connections.abandon, pid).atexit = False
             if self.closed:
@@ -174,6 +177,13 @@ class Transport:
         except ValueError:
             self._raise_if_closed()
             raise
+
+    def _note_shards(self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: object) -> None:
+        """Gives the router the map that has come with the answer to a unary write."""
+        if call.method.is_write and self.router is not None:
+            found = dict(cast("FailedCall", ended).trailing_metadata() or ()).get(MAP_KEY, b"")
+            if isinstance(found, bytes):
+                self.router.reported(attempt.endpoint, found)
 
     def _open_stream(
         self, connection: Connection, method: Method[AnswerT, ResultT], request: Message
@@ -256,7 +266,9 @@ class AsyncTransport(Transport):
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
             sent = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
-            return await result_of(sent)
+            response = await result_of(sent)
+        self._note_shards(call, attempt, sent)
+        return response
 
     async def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message
@@ -315,7 +327,9 @@ class SyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
-            return stub(call.request, timeout=timeout_s)
+            response, ended = stub.with_call(call.request, timeout=timeout_s)
+        self._note_shards(call, attempt, ended)
+        return response
 
     def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message

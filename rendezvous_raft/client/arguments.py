@@ -55,6 +55,8 @@ class CloseSpec:
     """Region in which the write is visible. Empty: closes a global branch."""
     all_regions: bool = False
     """Closes every region of the branch at once; `region` must then be empty."""
+    request_id: str = ""
+    """The request of the branch. With several shards, a close without it goes to all of them."""
 
 
 @dataclass(frozen=True, slots=True)

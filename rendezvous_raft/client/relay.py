@@ -14,17 +14,22 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client import _calls, _pipeline
+from rendezvous_raft.client import _calls
 from rendezvous_raft.client._answers import seconds_of
 from rendezvous_raft.client._async_client import AsyncClient
+from rendezvous_raft.client._errors import error_from_failure
+from rendezvous_raft.client._pipeline import hurry
 from rendezvous_raft.client._policy import Retries, RetryPolicy
-from rendezvous_raft.errors import DeadlineExceeded, Disconnected, ProposalTimeout, RendezvousError
+from rendezvous_raft.client._shards import ANY, MAP_KEY, Router, shard_named_by
+from rendezvous_raft.errors import DeadlineExceeded, Disconnected, ProposalTimeout, RendezvousError, WrongShard
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from rendezvous_raft.client._connections import Metadata
     from rendezvous_raft.tls.client_files import ClientTlsFiles
+
+__all__ = ["ANY", "MAP_KEY", "OneRound", "Relay", "Router", "error_from_failure", "hurry", "shard_named_by"]
 
 METHODS: dict[str, _calls.Method[Any, Any]] = {
     method.name: replace(method, convert=lambda answer: answer)
@@ -33,17 +38,18 @@ METHODS: dict[str, _calls.Method[Any, Any]] = {
 }
 """By their names in the protos."""
 
-hurry = _pipeline.hurry
-
 
 class OneRound(Retries):
     """Tries each endpoint once. Only a call whose attempts time out continues to its deadline."""
 
-    def __init__(self, endpoints: Sequence[str]) -> None:
+    def __init__(self, endpoints: Sequence[str], *, awaits_hand_over: bool = False) -> None:
+        """With `awaits_hand_over`, so does a call for a shard that is being handed over."""
         super().__init__(endpoints, RetryPolicy(), chance=secrets.SystemRandom().random)
+        self._awaits_hand_over = awaits_hand_over
 
     def _pause_s(self, rounds: int, error: RendezvousError) -> float:
         is_slow = isinstance(error, DeadlineExceeded | Disconnected | ProposalTimeout)
+        is_slow |= self._awaits_hand_over and isinstance(error, WrongShard)
         return super()._pause_s(rounds, error) if is_slow else math.inf
 
 
@@ -51,31 +57,31 @@ class Relay(AsyncClient):
     """Sends the calls of one caller.
 
     Args:
-        retries: Knows the endpoints. All relays of a process share it.
+        router: Knows the endpoints. All relays of a process share it.
         credentials: Those of this process. None: plain text.
         metadata: Tells the nodes who the caller is.
     """
 
     def __init__(
         self,
-        retries: Retries,
+        router: Router,
         *,
         credentials: ClientTlsFiles | None,
         metadata: Metadata,
     ) -> None:
-        super().__init__(retries.endpoints.names, credentials=credentials)
-        self._retries = retries
+        super().__init__(router.home.endpoints.names, credentials=credentials)
+        self._router = self._transport.router = router
         self._transport.metadata = metadata
 
     async def send(
-        self, name: str, request: Any, *, timeout_s: float, may_delay: bool = False
+        self, name: str, request: Any, shard: str, *, timeout_s: float, may_delay: bool = False
     ) -> Any:
         """Returns the response to a unary call. A write must have all its ids.
 
         Raises:
             RendezvousError: What the node has answered, or why none has.
         """
-        call = _calls.Call(METHODS[name], request, timeout_s, may_delay=may_delay)
+        call = _calls.Call(METHODS[name], request, timeout_s, may_delay=may_delay, shard=shard)
         # Invalid durations stay as they are, so that the node refuses them.
         if hasattr(request, "await_registration"):
             await_s = seconds_of(request.await_registration)
@@ -87,9 +93,9 @@ class Relay(AsyncClient):
                 call.timeout_s = min(timeout_s, wait_s + _calls.WAIT_MARGIN_S_MAX)
         return await self._call(call)
 
-    async def receive(self, name: str, request: Message) -> AsyncGenerator[Message]:
+    async def receive(self, name: str, request: Message, shard: str) -> AsyncGenerator[Message]:
         """Yields the messages of a subscription or a watch, and raises the error that ends it."""
-        async with aclosing(self._stream(METHODS[name], request)) as messages:
-            async for endpoint, message in messages:
-                self._retries.endpoints.succeeded(endpoint)
+        async with aclosing(self._stream(METHODS[name], request, shard)) as messages:
+            async for succeeded, message in messages:
+                succeeded()
                 yield message

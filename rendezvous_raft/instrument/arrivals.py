@@ -9,16 +9,20 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from weakref import ref
 
-from rendezvous_raft.client import evidence
+from rendezvous_raft.client import AsyncClient, Client, evidence
 from rendezvous_raft.client._calls import check_policy
 from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.client._shards import Router
 from rendezvous_raft.client.arguments import OnMissing
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 
 _ids = IdFactory()
+_routers: list[ref[Router]] = []
+"""Of the clients of the instrumentors, which will register the writes of new requests."""
 
 
 @contextmanager
@@ -37,7 +41,17 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
 
 def new_request() -> Session:
     """Returns the session of a request that begins here."""
-    return Session.private(_ids.request_id())
+    request_id = _ids.request_id()
+    if routers := [router for one in _routers if (router := one()) and router.map.version]:
+        newest = max(routers, key=lambda router: router.map.version)
+        request_id = newest.place(request_id, *routers)
+    return Session.private(request_id)
+
+
+def use_shards_of(*clients: Client | AsyncClient) -> None:
+    """Spreads the requests that begin here over the shards that these clients learn of."""
+    routers = [getattr(client, "_router", None) for client in clients]
+    _routers[:] = [one for one in _routers if one()] + [ref(one) for one in routers if one]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,6 +34,7 @@ from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.client.results import WaitResult
 from rendezvous_raft.context import Session, claim_missing_context, current_session
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument.arrivals import use_shards_of
 from rendezvous_raft.instrument.earlier import wait_for_earlier
 from rendezvous_raft.instrument.imports import after_import, forget
 from rendezvous_raft.instrument.unmatched import Unmatched
@@ -349,6 +350,7 @@ class Instrumentor(Patcher):
         super().__init__(rules)
         self._client = client or Client.from_env()
         self._async_client = async_client or AsyncClient.from_env()
+        use_shards_of(self._client, self._async_client)
         self._past_waits = _PastWaits()
         self._unmatched = Unmatched(self.rules, "patterns")
 

@@ -144,12 +144,12 @@ class Closer:
     def __contains__(self, branch_id: object) -> bool:
         return branch_id in self._outstanding
 
-    def close_soon(self, branch_id: BranchId, *, is_global: bool) -> None:
+    def close_soon(self, branch_id: BranchId, *, is_global: bool, request_id: str = "") -> None:
         """Queues the close of a visible branch, unless it is queued already. Never blocks."""
         if branch_id in self._outstanding:
             return
         self._outstanding.add(branch_id)
-        close = BranchClose(branch_id, ALL_REGIONS if is_global else self._region)
+        close = BranchClose(branch_id, ALL_REGIONS if is_global else self._region, request_id)
         self._queue.append(_QueuedClose(close))
         self._wakeup.ring()
 

@@ -39,6 +39,7 @@ from rendezvous_raft.monitor.ports import (
 )
 from rendezvous_raft.monitor.prober import Prober
 from rendezvous_raft.monitor.schedule import INTERVAL_MAX_S, Schedule
+from rendezvous_raft.monitor.shards import ALL, Shards
 from rendezvous_raft.monitor.subscriber import Subscriber
 from rendezvous_raft.types import BranchId, RequestId
 
@@ -123,8 +124,8 @@ class PendingSet:
 
     def __init__(self) -> None:
         self._open: dict[BranchId, OpenBranch] = {}
-        self._listed: set[BranchId] | None = None
-        """Branches that the list in progress has delivered so far. None between lists."""
+        self._listed: dict[str, set[BranchId]] = {}
+        """By shard: the branches that were delivered since its list in progress began."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -140,14 +141,18 @@ class PendingSet:
         """Returns the branch, or None if it is not pending."""
         return self._open.get(branch_id)
 
-    def begin_list(self) -> None:
+    def begin_list(self, shard: str = ALL) -> None:
         """Starts a new list. Forgets the progress of a list that did not end."""
-        self._listed = set()
+        self._listed[shard] = set()
+
+    def abandon_lists(self) -> None:
+        """Forgets the progress of all lists."""
+        self._listed.clear()
 
     def add(self, opened: BranchOpened, *, since: float) -> bool:
         """Adds a branch. Returns False if it was pending already."""
-        if self._listed is not None:
-            self._listed.add(opened.branch_id)
+        for listed in self._listed.values():
+            listed.add(opened.branch_id)
         if opened.branch_id in self._open:
             return False
         branch = PendingBranch(opened.branch_id, opened.locator)
@@ -156,16 +161,18 @@ class PendingSet:
 
     def discard(self, branch_id: BranchId) -> OpenBranch | None:
         """Removes a branch and returns it. Returns None if it was not pending."""
-        if self._listed is not None:
-            self._listed.discard(branch_id)
+        for listed in self._listed.values():
+            listed.discard(branch_id)
         return self._open.pop(branch_id, None)
 
-    def end_list(self) -> list[BranchId]:
-        """Removes every branch that the list did not contain, and returns their ids."""
-        listed, self._listed = self._listed, None
+    def end_list(
+        self, shard: str = ALL, owner_of: Callable[[str], str] = lambda _request_id: ALL
+    ) -> list[BranchId]:
+        """Removes every branch of a shard that its list did not contain, and returns their ids."""
+        listed = self._listed.pop(shard, None)
         if listed is None:
             return []
-        gone = [branch_id for branch_id in self._open if branch_id not in listed]
+        gone = [branch_id for branch_id, known in self._open.items() if branch_id not in listed and owner_of(known.opened.request_id) == shard]
         for branch_id in gone:
             del self._open[branch_id]
         return gone
@@ -207,8 +214,10 @@ class Monitor:
         self._stopping = asyncio.Event()
         self._synced = asyncio.Event()
         self._streaming_until: float | None = None
-        self._left_out = 0
-        """Number of branches in the current list for which there was no room."""
+        self._synced_shards: set[str] = set()
+        self._left_out: set[str] = set()
+        """The shards whose current list had a branch for which there was no room."""
+        self._feeds_report = False
         self._registration_was_late = False
         """Whether the feeds had reported the last branch before the service delivered it."""
         self._prober = Prober(
@@ -233,22 +242,21 @@ class Monitor:
                 random=random,
                 now=_now,
             )
-        new_closer = partial(
-            Closer, metadata=metadata, region=selection.region, random=random, now=_now
-        )
-        self._closer = new_closer(on_settled=self._settled, observer=self._observer)
+        new_closer = partial(Closer, region=selection.region, random=random, now=_now)
         self._early_closer = new_closer(
+            metadata=metadata,
             on_settled=self._settled_early,
             observer=SilentObserver(),
             await_registration_s=REGISTRATION_MAX_S,
         )
-        self._subscriber = Subscriber(
+        self._shards = Shards(
             metadata=metadata,
             selection=selection,
             target=self,
-            observer=self._observer,
-            random=random,
-            now=_now,
+            new_subscriber=partial(
+                Subscriber, target=self, observer=self._observer, random=random, now=_now
+            ),
+            new_closer=partial(new_closer, on_settled=self._settled, observer=self._observer),
         )
 
     async def run(self) -> None:
@@ -265,21 +273,19 @@ class Monitor:
             async with asyncio.TaskGroup() as parts:
                 probing = parts.create_task(self._prober.run())
                 following = parts.create_task(self._follow_feeds())
-                closing = parts.create_task(self._closer.run())
                 closing_early = parts.create_task(self._early_closer.run())
                 subscribing = parts.create_task(self._subscribe())
                 await self._stopping.wait()
                 probing.cancel()
                 following.cancel()
                 closing_early.cancel()
-                for known in self._pending:  # their early closes end with their closer
-                    if known.visible_at is not None:
-                        branch = known.opened
-                        self._closer.close_soon(branch.branch_id, is_global=branch.is_global)
-                if not await self._closer.flush(timeout_s=FLUSH_S):
-                    _log.warning("closes_left", count=len(self._closer))
+                self._close_visible()  # their early closes end with their closer
+                closers, deadline = tuple(self._shards.closers.values()), _now() + FLUSH_S
+                for closer in closers:
+                    await closer.flush(timeout_s=deadline - _now())
+                if left := sum(map(len, closers)):
+                    _log.warning("closes_left", count=left)
                 subscribing.cancel()
-                closing.cancel()
         finally:
             self._synced.clear()
             await self._probe.close()
@@ -287,7 +293,7 @@ class Monitor:
     async def _subscribe(self) -> None:
         # In a group, this monitor would take branches from others that can probe for them.
         await self._prober.checked.wait()
-        await self._subscriber.run()
+        await self._shards.run()
 
     async def _follow_feeds(self) -> None:
         if self._feeds is not None:
@@ -315,20 +321,23 @@ class Monitor:
         """Returns the current state. Takes time linear in the number of pending branches."""
         now = _now()
         oldest = self._pending.oldest()
+        closers = self._shards.closers.values()
+        # A shard that is not synced comes first: its break says why the monitor is not ready.
+        subscribers = sorted(self._shards.subscribers.items(), key=lambda one: one[0] in self._synced_shards)
         return MonitorStatistics(
             selection=self._selection,
             datastore=self._probe.datastore,
             endpoints=self._probe.endpoints,
             pending=len(self._pending),
-            closing=len(self._closer),
+            closing=sum(map(len, closers)),
             oldest_pending_s=0.0 if oldest is None else max(0.0, now - oldest.since),
             synced=self._synced.is_set(),
             datastore_ready=self._datastore_ready(now),
             datastore_error=self._prober.last_error,
             feeds=() if self._feeds is None else self._feeds.statuses,
             feeds_trusted=self._feeds is not None and self._feeds.trusted,
-            last_break=self._subscriber.last_break,
-            denied=self._closer.denied,
+            last_break=subscribers[0][1].last_break,
+            denied=any(closer.denied for closer in closers),
         )
 
     def pending(self, *, limit: int) -> tuple[PendingView, ...]:
@@ -339,10 +348,10 @@ class Monitor:
 
     # Called by the subscriber (`DeliveryTarget`).
 
-    def list_began(self) -> None:
+    def list_began(self, shard: str = ALL) -> None:
         """A new subscription starts to deliver its list."""
-        self._pending.begin_list()
-        self._left_out = 0
+        self._pending.begin_list(shard)
+        self._left_out.discard(shard)
 
     def opened(self, delivery: BranchOpened, *, live: bool) -> None:
         """Adds an open branch to the pending set and the schedule.
@@ -357,7 +366,7 @@ class Monitor:
         if len(self._pending) >= PENDING_MAX and delivery.branch_id not in self._pending:
             if live:
                 raise _too_many()
-            self._left_out += 1
+            self._left_out.add(self._shards.owner_of(delivery.request_id))
             return
         since = self._opened_since(delivery) if live else self._listed_since(delivery)
         if not self._pending.add(delivery, since=since):
@@ -378,17 +387,20 @@ class Monitor:
         if self._feeds is not None and known is not None and known.visible_at is not None:
             self._feeds.closed(delivery.branch_id, was_reported=known.reported)
 
-    def list_ended(self, delivery: ListEnded) -> None:
+    def list_ended(self, delivery: ListEnded, shard: str = ALL) -> None:
         """Removes every branch that the list did not contain.
 
         Raises:
             LimitExceeded: Branches were skipped for lack of room. This ends the subscription, and
                 the subscriber asks for another list later.
         """
-        for branch_id in self._pending.end_list():
+        for branch_id in self._pending.end_list(shard, self._shards.owner_of):
             self._schedule.remove(branch_id)
-        if self._left_out:
+        if shard in self._left_out:
             raise _too_many()
+        self._synced_shards.add(shard)
+        if len(self._synced_shards) < len(self._shards.subscribers):
+            return
         self._synced.set()
         _log.info(
             "monitor_synced",
@@ -398,11 +410,20 @@ class Monitor:
             pending=len(self._pending),
         )
 
-    def stream_broke(self) -> None:
+    def stream_broke(self, shard: str = ALL) -> None:
         """The subscription ended. Probing and closing continue."""
         if self._synced.is_set():
             self._streaming_until = _now()
         self._synced.clear()
+        self._synced_shards.discard(shard)
+
+    def shards_changed(self) -> None:
+        """Starts over with new subscriptions and closers. See `ShardsTarget`."""
+        self.stream_broke()
+        self._synced_shards.clear()
+        self._pending.abandon_lists()
+        self.feeds_report(self._feeds_report)
+        self._close_visible()
 
     # Called by the prober (`ProbeTarget`).
 
@@ -428,7 +449,7 @@ class Monitor:
         else:
             self._observer.became_visible(max(0.0, self._wall_s() - registered_at_s))
         if known.opened.is_global or branch_id not in self._early_closer:
-            self._closer.close_soon(branch_id, is_global=known.opened.is_global)
+            self._close(known.opened)
 
     # Called by the feeds (`FeedTarget`).
 
@@ -449,9 +470,12 @@ class Monitor:
 
         With tags, the monitor does nothing, because other monitors may ask other servers. In a
         group, an unknown branch usually belongs to another member. So the monitor only closes it if
-        its own last branch was late.
+        its own last branch was late. With several shards, it does nothing either: a marker does
+        not name its request, so every shard would have to handle every close.
         """
         selection = self._selection
+        if self._shards.are_several:
+            return
         is_late = not selection.group or self._registration_was_late
         if is_late and not selection.tags and len(self._early_closer) < EARLY_CLOSES_MAX:
             self._early_closer.close_soon(branch_id, is_global=False)
@@ -463,8 +487,23 @@ class Monitor:
 
     def feeds_report(self, report: bool) -> None:  # noqa: FBT001 - see `FeedTarget`
         """Lets the service delay its log while `reported_early` closes every branch (W8)."""
-        closes_all = report and not (self._selection.group or self._selection.tags)
-        self._closer.may_delay = self._early_closer.may_delay = closes_all
+        self._feeds_report = report
+        is_partial = self._selection.group or self._selection.tags or self._shards.are_several
+        for closer in (self._early_closer, *self._shards.closers.values()):
+            closer.may_delay = report and not is_partial
+
+    def _closer_of(self, branch: BranchOpened) -> Closer:
+        return self._shards.closers[self._shards.owner_of(branch.request_id)]
+
+    def _close(self, branch: BranchOpened) -> None:
+        request_id = branch.request_id if self._shards.are_several else ""
+        closer = self._closer_of(branch)
+        closer.close_soon(branch.branch_id, is_global=branch.is_global, request_id=request_id)
+
+    def _close_visible(self) -> None:
+        for known in self._pending:
+            if known.visible_at is not None:
+                self._close(known.opened)
 
     def _settled_early(self, branch_id: BranchId, verdict: CloseVerdict) -> None:
         """Settles a branch that was delivered while its early close was in flight."""
@@ -472,12 +511,12 @@ class Monitor:
         is_closed = verdict in {CloseVerdict.CLOSED, CloseVerdict.ALREADY}
         if is_closed:
             self._observer.close_answered(verdict.value)
-        if known is None or known.visible_at is None or branch_id in self._closer:
+        if known is None or known.visible_at is None or branch_id in self._closer_of(known.opened):
             return
         if is_closed:
             self._settled(branch_id, verdict)
         else:
-            self._closer.close_soon(branch_id, is_global=False)
+            self._close(known.opened)
 
     def _settled(self, branch_id: BranchId, verdict: CloseVerdict) -> None:
         known = self._pending.discard(branch_id)

@@ -156,6 +156,8 @@ class Selection:
     """Only branches with one of these tags. Empty selects all."""
     group: str = ""
     """Monitors with the same group share the branches. Empty gives this monitor all of them."""
+    shard: str = ""
+    """Only the branches of this shard. The monitor sets it for each of its subscriptions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +198,8 @@ class BranchClose:
 
     branch_id: BranchId
     region: Region
+    request_id: str = ""
+    """Names the shard of the branch. Empty: the close goes to all shards."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,6 +239,15 @@ class MetadataService(Protocol):
         Raises:
             RendezvousError: The call failed as a whole.
         """
+        ...
+
+
+@runtime_checkable
+class ShardedService(MetadataService, Protocol):
+    """A metadata service that may have several shards."""
+
+    async def shards(self) -> tuple[str, ...]:
+        """Returns the names of the shards; the last known ones if no node answers."""
         ...
 
 

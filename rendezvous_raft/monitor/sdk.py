@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Protocol
 
@@ -13,6 +13,7 @@ from rendezvous_raft.client.results import (
     SubscriptionEvent,
     SubscriptionEventKind,
 )
+from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.monitor.ports import (
     BranchClose,
     BranchClosed,
@@ -22,7 +23,10 @@ from rendezvous_raft.monitor.ports import (
     ListEnded,
     Selection,
 )
+from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import BranchId, RequestId, Revision, Tag
+
+MAP_TIMEOUT_S = 10.0
 
 
 class SdkClient(Protocol):
@@ -36,6 +40,7 @@ class SdkClient(Protocol):
         tags: Sequence[str] = (),
         group: str = "",
         observe_only: bool = False,
+        shard: str = "",
     ) -> AsyncGenerator[SubscriptionEvent, None]:
         """Streams open branches, and branches that were closed."""
         ...
@@ -51,6 +56,10 @@ class SdkClient(Protocol):
         """Closes a batch of branches."""
         ...
 
+    def shard_map(self, *, timeout: float | None = None) -> Awaitable[ShardMap]:
+        """Returns the newest map."""
+        ...
+
     async def close(self) -> None:
         """Closes the client's connections."""
         ...
@@ -64,11 +73,19 @@ class SdkMetadataService:
             partial(client.subscribe, observe_only=True) if observe_only else client.subscribe
         )
         self._client = client
+        self._shards: tuple[str, ...] = ()
+
+    async def shards(self) -> tuple[str, ...]:
+        """See `ShardedService`. The subscriptions report a service that does not answer."""
+        with suppress(RendezvousError):
+            found = await self._client.shard_map(timeout=MAP_TIMEOUT_S)
+            self._shards = tuple(shard.name for shard in found.shards)
+        return self._shards
 
     async def subscribe(self, selection: Selection) -> AsyncGenerator[Delivery, None]:
         """Yields the open branches, then changes. Always starts with the full list."""
         events = self._subscribe(
-            selection.service, selection.region, tags=selection.tags, group=selection.group
+            selection.service, selection.region, tags=selection.tags, group=selection.group, shard=selection.shard
         )
         async with aclosing(events) as stream:
             async for event in stream:
@@ -83,7 +100,7 @@ class SdkMetadataService:
         may_delay: bool = False,
     ) -> Sequence[CloseAnswer]:
         """Closes a batch in one call. The SDK retries the call within `timeout_s`."""
-        specs = [CloseSpec(close.branch_id, close.region) for close in closes]
+        specs = [CloseSpec(one.branch_id, one.region, request_id=one.request_id) for one in closes]
         answer = await self._client.close_branches(
             specs,
             await_registration=await_registration_s or None,

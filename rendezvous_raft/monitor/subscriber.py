@@ -42,7 +42,7 @@ class DeliveryTarget(Protocol):
     then starts another one after a pause.
     """
 
-    def list_began(self) -> None:
+    def list_began(self, shard: str) -> None:
         """A new subscription starts to deliver its list."""
         ...
 
@@ -54,11 +54,11 @@ class DeliveryTarget(Protocol):
         """A branch was closed, or it expired."""
         ...
 
-    def list_ended(self, delivery: ListEnded) -> None:
+    def list_ended(self, delivery: ListEnded, shard: str) -> None:
         """The list is complete."""
         ...
 
-    def stream_broke(self) -> None:
+    def stream_broke(self, shard: str) -> None:
         """The subscription ended. Deliveries may be missing until the next list is complete."""
         ...
 
@@ -110,7 +110,7 @@ class Subscriber:
             reason = "internal"
             _log.exception("subscription_broke", reason=reason, **self._names())
         self.last_break = reason
-        self._target.stream_broke()
+        self._target.stream_broke(self._selection.shard)
         self._observer.resubscribed(reason)
         if denied:
             return DENIED_PAUSE_S
@@ -121,7 +121,7 @@ class Subscriber:
         return self._backoff.next_pause_s()
 
     async def _follow(self) -> None:
-        self._target.list_began()
+        self._target.list_began(self._selection.shard)
         async with aclosing(self._metadata.subscribe(self._selection)) as deliveries:
             async for delivery in deliveries:
                 match delivery:
@@ -131,7 +131,9 @@ class Subscriber:
                         self._target.closed(delivery)
                     case ListEnded():
                         self._synced_at = self._now()
-                        self._target.list_ended(delivery)
+                        self._target.list_ended(delivery, self._selection.shard)
 
     def _names(self) -> dict[str, str]:
-        return {"service": self._selection.service, "region": self._selection.region}
+        selection = self._selection
+        shard = {"shard": selection.shard} if selection.shard else {}
+        return {"service": selection.service, "region": selection.region, **shard}

@@ -232,8 +232,8 @@ def test_a_killed_monitor_loses_nothing() -> None:
 
     async def run() -> None:
         first, second = Bench(), Bench()
-        second.service = second.monitor._subscriber._metadata = first.service
-        second.monitor._closer._metadata = first.service
+        second.service = second.monitor._shards.subscribers[""]._metadata = first.service
+        second.monitor._shards.closers[""]._metadata = first.service
         known = [first.register(f"b{number}") for number in range(50)]
         first.service.close_takes_s = 1.0
         first.probe.visible.update(known[:25])

@@ -87,6 +87,14 @@ class Authorizer:
             steps = replace(steps, begin=begin)
         return replace(rpc, method=self._admitted(rpc.method, rule, action), steps=steps)
 
+    def certificate_of(self, context: Context) -> bytes:
+        """Returns the certificate of a caller, also of one behind a gateway. Empty: it has none."""
+        certificate, named = peer_certificate(context), _named_caller(context)
+        if named is None:
+            return certificate
+        identity = self._access.caller(certificate or None).identity
+        return named if identity is not None and identity.may_forward else certificate
+
     def plain(
         self, behaviour: Behaviour, service: str, name: str, *, is_compat: bool = False
     ) -> Behaviour:
@@ -129,11 +137,16 @@ class Authorizer:
 def _identify(access: Access, context: Context, action: str, *, is_compat: bool) -> Permit:
     caller = access.caller(peer_certificate(context) or None, is_compat=is_compat)
     peer = context.peer()
+    if (named := _named_caller(context)) is not None:
+        caller = access.caller_behind(caller, named, action=action, peer=peer)
+    return Permit(access, caller, peer, action)
+
+
+def _named_caller(context: Context) -> bytes | None:
     for key, value in context.invocation_metadata() or ():
         if key == CALLER_KEY and isinstance(value, bytes):
-            caller = access.caller_behind(caller, value, action=action, peer=peer)
-            break
-    return Permit(access, caller, peer, action)
+            return value
+    return None
 
 
 def peer_certificate(context: Context) -> bytes:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
+    from rendezvous_raft._proto.rendezvous.v1.types_pb2 import ShardMap
     from rendezvous_raft.errors import Unauthenticated
     from rendezvous_raft.limits import NodeLimits
     from rendezvous_raft.node.ports import Clock
@@ -93,6 +94,9 @@ class ExecuteMethod:
         reporter: explains failed items.
         drain: ends the streams when the node shuts down.
         metrics: counts each item that ends like a call of its method.
+        shard_map: returns the map for the clients. None: there are no shards.
+        routed: the methods for the items that `is_own` rejects while there are shards.
+        is_own: returns whether `rpcs` can serve a request.
     """
 
     def __init__(
@@ -106,21 +110,28 @@ class ExecuteMethod:
         reporter: FailureReporter,
         drain: DrainSignal,
         metrics: ServerMetrics | None = None,
+        shard_map: Callable[[], ShardMap | None] = lambda: None,
+        routed: dict[str, Rpc] | None = None,
+        is_own: Callable[[Any], bool] = lambda _request: True,
     ) -> None:
         self.limits = limits
         self.clock = clock
         self.hurry = hurry
         self.delay_s = delay_s
+        self.shard_map = shard_map
+        self.is_own = is_own
         self.reporter = reporter
         self.drain = drain
         self.orphans: set[asyncio.Future[Any]] = set()
         """Writes that nobody waited for, and whose stream has ended."""
         self.operations: dict[str | None, _Operation] = {}
+        self.routed: dict[str, _Operation] = {}
         service = pb.DESCRIPTOR.services_by_name["MetadataService"].full_name
         for field in pb.ExecuteItem.DESCRIPTOR.oneofs_by_name["operation"].fields:
             if (name := field.name.title().replace("_", "")) in rpcs:
                 counters = metrics.call_counters(service=service, method=name) if metrics else None
                 self.operations[field.name] = _Operation(field.name, rpcs[name], counters)
+                self.routed[field.name] = _Operation(field.name, (routed or rpcs)[name], counters)
 
     async def execute(self, batches: AsyncIterator[pb.ExecuteRequest], call: Call) -> None:
         """Serves one stream until its client finishes or goes away, or the node drains.
@@ -154,6 +165,8 @@ class ExecuteStream:
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._invalid: Unauthenticated | None = None
+        self._map_version = 0
+        """Of the map that the client has got."""
 
     async def run(self, batches: AsyncIterator[pb.ExecuteRequest]) -> None:
         """Serves the stream. `ExecuteMethod.execute` describes how it ends."""
@@ -224,6 +237,7 @@ class ExecuteStream:
             except InvalidArgument as fault:
                 refusal = self._method.reporter.for_client(fault, method="Execute")
             now_s = self._method.clock.monotonic_s()
+            is_sharded = self._method.shard_map() is not None
             for item in batch.items:
                 while self._weight >= self._weight_max:
                     self._room.clear()
@@ -232,6 +246,8 @@ class ExecuteStream:
                     self._refuse(item.sequence, refusal)
                     continue
                 operation = self._method.operations.get(item.WhichOneof("operation"))
+                if is_sharded and operation is not None:
+                    operation = self._routed(operation, item)
                 if self._has_new_task and operation is not None and operation.rpc.steps:
                     self._has_new_task = False
                     await asyncio.sleep(0)  # writes are proposed in the order of their items
@@ -239,6 +255,10 @@ class ExecuteStream:
             # Waits that end at once must count before the next batch begins more of them.
             self._has_new_task = False
             await asyncio.sleep(0)
+
+    def _routed(self, operation: _Operation, item: pb.ExecuteItem) -> _Operation:
+        is_own = self._method.is_own(getattr(item, operation.kind))
+        return operation if is_own else self._method.routed[operation.kind]
 
     def _begin(
         self, message: pb.ExecuteItem, operation: _Operation | None, now_s: float, timeout_s: float
@@ -358,6 +378,10 @@ class ExecuteStream:
         finished, self._finished = self._finished, []
         for results in finished:
             results.response.delay_ms = round(self._method.delay_s() * 1000)
+            shard_map = self._method.shard_map()
+            if shard_map is not None and shard_map.version != self._map_version:
+                self._map_version = shard_map.version
+                results.response.shard_map.CopyFrom(shard_map)
             await self._call.write(results.response)
             self._weight -= results.weight
             self._room.set()

@@ -68,16 +68,22 @@ class FailureReporter:
     """Tells clients what went wrong and which node leads."""
 
     def __init__(
-        self, *, status: Callable[[], ClusterStatus] | None, logger: FilteringBoundLogger
+        self,
+        *,
+        status: Callable[[], ClusterStatus] | None,
+        logger: FilteringBoundLogger,
+        is_sharded: Callable[[], bool] = lambda: False,
     ) -> None:
         """Keeps what the reports need.
 
         Args:
             status: returns what the node knows of its cluster, for the hints. None: a gateway.
             logger: receives the errors that are bugs of Rendezvous.
+            is_sharded: returns whether the node gets calls for other clusters than its own.
         """
         self._status = status
         self._logger = logger
+        self._is_sharded = is_sharded
 
     def for_client(self, error: Exception, *, method: str) -> errors.RendezvousError:
         """Returns an error that clients can be told about.
@@ -141,6 +147,10 @@ class FailureReporter:
             for member in status.members
             if leader and leader in (member.name, member.grpc_address)
         )
+        if self._is_sharded() or isinstance(error, errors.WrongShard):
+            # A context keeps the first identity that it sees, which must be that of its shard.
+            known = error.revision if error.cluster_identity else None
+            return _Hints(known, error.cluster_identity, leader, next(addresses, ""))
         revision = status.revision if error.revision is None else error.revision
         return _Hints(revision, identity_text(status.identity), leader, next(addresses, ""))
 

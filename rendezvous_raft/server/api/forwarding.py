@@ -1,4 +1,4 @@
-"""Passes calls on to nodes, in the name of their callers. Gateways do so with every call.
+"""Passes calls on to nodes, in the name of their callers. Gateways and `routing.py` use it.
 
 The calls of one caller share one `Execute` stream to a node. The metadata of that stream has the
 caller's certificate, so the node applies the caller's role and quotas, and not those of this
@@ -12,44 +12,62 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client.relay import Relay
+from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
+from rendezvous_raft.client.relay import MAP_KEY, Relay
+from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.errors import Draining, InvalidArgument, Unavailable
 from rendezvous_raft.server.api.authorization import CALLER_KEY
+from rendezvous_raft.shard_map import HOME
 
 if TYPE_CHECKING:
-    from rendezvous_raft.client.relay import OneRound
+    from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+    from rendezvous_raft.client.relay import Router
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.rpcs import Call, Context
+    from rendezvous_raft.shard_map import ShardMap
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 CALLERS_MAX = 256
 """Certificates that keep their connections to the nodes. The one that was idle longest goes."""
 DEADLINE_MARGIN_S = 0.05
 """Lets a caller cancel its call first, so that a short deadline does not count against a node."""
+TRAILER_BYTES_MAX = 4_096
+"""A larger map travels without its endpoints. Clients may drop trailers of more than 8 KiB."""
+SINGLE_ENCODING_AGENTS = ("grpc-node", "tonic/")
+"""User agents that always get batches. Their parsers, protobuf.js and prost, fail on a field with
+an unexpected wire type, so they cannot read an event in two encodings."""
+
+_ids = IdFactory()
 
 
 class Forwarder:
     """Sends calls to the nodes. Use it only on the event loop.
 
     Args:
-        retries: knows the nodes.
+        router: knows the nodes.
         credentials: the TLS files of this process. None: plain text.
         caller_of: returns the certificate of the caller. Empty: it has none.
         drain: ends the calls that block.
+        count: counts a call to the shard with this name.
+        metadata: is sent with all calls.
     """
 
     def __init__(
         self,
-        retries: OneRound,
+        router: Router,
         *,
         credentials: ClientTlsFiles | None,
         caller_of: Callable[[Context], bytes],
         drain: DrainSignal,
+        count: Callable[[str], None],
+        metadata: tuple[tuple[str, str], ...] = (),
     ) -> None:
-        self._retries = retries
+        self.router = router
+        self._count = count
+        self._metadata = metadata
         self._credentials = credentials
         self._caller_of = caller_of
         self._drain = drain
@@ -57,20 +75,24 @@ class Forwarder:
         self._latest: tuple[Context, Relay] | None = None
         """Spares the items of an `Execute` stream the look-up."""
 
-    async def unary(self, name: str, request: Any, call: Call) -> Any:
-        """Returns the response of a node to a call of the method with this name."""
+    async def unary(self, name: str, request: Any, call: Call, shard: str | None = None) -> Any:
+        """Returns the response to a call of a method. By default, the request decides the shard."""
         if name.startswith("Register"):
-            choose_ids(name, request, call)
+            choose_ids(name, request, call, self.router)
+        shard = self._counted(request, shard)
         timeout_s = call.deadline_s - time.monotonic() + DEADLINE_MARGIN_S
         relay = self._relay(call.context)
-        send = partial(relay.send, name, request, timeout_s=timeout_s, may_delay=call.may_delay)
+        send = partial(relay.send, name, request, shard, timeout_s=timeout_s, may_delay=call.may_delay)
         return await (self._until_drained(send) if name == "WaitRequest" else send())
 
-    async def stream(self, name: str, request: Any, call: Call) -> None:
+    async def stream(self, name: str, request: Any, call: Call, shard: str | None = None) -> None:
         """Sends the messages of a node to the caller, until one of the two ends the stream."""
+        if name == "Subscribe":
+            accept_batches(request, call)
+        relay, shard = self._relay(call.context), self._counted(request, shard)
 
         async def copy() -> None:
-            async with aclosing(self._relay(call.context).receive(name, request)) as messages:
+            async with aclosing(relay.receive(name, request, shard)) as messages:
                 async for message in messages:
                     await call.write(message)
 
@@ -82,15 +104,20 @@ class Forwarder:
         while self._relays:
             await self._relays.popitem()[1].close()
 
+    def _counted(self, request: Any, shard: str | None) -> str:
+        shard = self.router.shard_for(request) if shard is None else shard
+        self._count(shard if self.router.map.get(shard) else HOME)
+        return shard
+
     def _relay(self, context: Context) -> Relay:
         if self._latest is not None and self._latest[0] is context:
             return self._latest[1]
         caller = self._caller_of(context)
         relay = self._relays.get(caller)
         if relay is None:
-            metadata = ((CALLER_KEY, caller),)
+            metadata = ((CALLER_KEY, caller), *self._metadata)
             try:
-                relay = Relay(self._retries, credentials=self._credentials, metadata=metadata)
+                relay = Relay(self.router, credentials=self._credentials, metadata=metadata)
             except InvalidArgument as error:  # not the fault of the caller
                 raise Unavailable(f"the call cannot be forwarded: {error}") from None
             self._relays[caller] = relay
@@ -116,14 +143,40 @@ class Forwarder:
         raise Draining("this endpoint is shutting down; repeat the call at another one")
 
 
-def choose_ids(name: str, request: Any, call: Call) -> None:
+def choose_ids(name: str, request: Any, call: Call, router: Router) -> None:
     """Fills in the ids that a registration lacks, as a node would. Every attempt then has them."""
     ids = call.ids(name)
     if not request.request_id:
-        request.request_id = ids.request_id()
+        # An idempotency key must give the same id under every map, so its request lives at home.
+        is_free = router.map.version and call.idempotency_key() is None
+        request.request_id = router.place(_ids.request_id()) if is_free else ids.request_id()
     branches = getattr(request, "branches", ())
     if name == "RegisterBranch" and request.HasField("branch"):
         branches = [request.branch]
     for index, branch in enumerate(branches):
         if not branch.branch_id:
             branch.branch_id = ids.branch_id(branch.service, index)
+
+
+def accept_batches(request: pb.SubscribeRequest, call: Call) -> None:
+    """Sets `batches` for a subscriber that can read nothing else."""
+    agent = call.metadata("user-agent") or ""
+    request.batches |= any(name in agent for name in SINGLE_ENCODING_AGENTS)
+
+
+def send_map(name: str, call: Call, shard_map: ShardMap, *, with_endpoints: bool = True) -> None:
+    """Adds the map to the answer of a unary call, if that is a write."""
+    if shard_map.version and name.startswith(("Register", "Close")):
+        message = map_message(shard_map, with_endpoints=with_endpoints)
+        if message.ByteSize() > TRAILER_BYTES_MAX:
+            message = map_message(shard_map, with_endpoints=False)
+        call.context.set_trailing_metadata(((MAP_KEY, message.SerializeToString()),))
+
+
+@lru_cache(maxsize=4)
+def map_message(shard_map: ShardMap, *, with_endpoints: bool = True) -> types.ShardMap:
+    """Returns a map for clients. Without endpoints, they send all calls to their own endpoints."""
+    message = types.ShardMap(**shard_map.message_fields())
+    for shard in () if with_endpoints else message.shards:
+        shard.ClearField("endpoints")
+    return message

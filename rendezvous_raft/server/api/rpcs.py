@@ -230,7 +230,7 @@ def check_size(message: Message, *, room_bytes: int = 0) -> None:
 class Call:
     """One call, as a service method sees it."""
 
-    __slots__ = ("_ids", "_sequence", "context", "deadline_s", "may_delay", "permit")
+    __slots__ = ("_sequence", "context", "deadline_s", "id_source", "may_delay", "permit")
 
     def __init__(
         self,
@@ -243,7 +243,7 @@ class Call:
         self.context = context
         self.permit = permit
         """Who calls. None while the node has no access control."""
-        self._ids = ids
+        self.id_source = ids
         self._sequence = sequence
         self.deadline_s = deadline_s
         """Absolute, in seconds of the node's monotonic clock."""
@@ -256,12 +256,12 @@ class Call:
         The sequence becomes part of the ids that are derived from an idempotency key, so that two
         writes of one stream never get the same ids.
         """
-        return Call(self.context, deadline_s, self._ids, sequence, self.permit)
+        return Call(self.context, deadline_s, self.id_source, sequence, self.permit)
 
     def ids(self, method: str) -> CallIds:
         """Returns the source of the ids that the client left empty in a call of this method."""
         place = method if self._sequence is None else f"{method} {self._sequence}"
-        return CallIds(self._ids, self.idempotency_key, place)
+        return CallIds(self.id_source, self.idempotency_key, place)
 
     def idempotency_key(self) -> str | None:
         """Returns the client's idempotency key, not validated; None if it sent none."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
-from rendezvous_raft.client.relay import OneRound, Relay, hurry
+from rendezvous_raft.client.relay import ANY, OneRound, Relay, Router, hurry
 from rendezvous_raft.config import Address
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.limits import CALL_TIMEOUT_CEILING_MS, LIMIT_RANGES, NodeLimits
@@ -21,6 +21,7 @@ from rendezvous_raft.node.system import RandomIds, SystemClock
 from rendezvous_raft.observability.logs import configure_logs, get_logger
 from rendezvous_raft.observability.metrics import (
     CONTENT_TYPE,
+    ByLabel,
     MetricsRegistry,
     SecurityMetrics,
     ServerMetrics,
@@ -33,7 +34,7 @@ from rendezvous_raft.server.api.authorization import peer_certificate
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.execute import ExecuteMethod
 from rendezvous_raft.server.api.failures import FailureReporter
-from rendezvous_raft.server.api.forwarding import Forwarder
+from rendezvous_raft.server.api.forwarding import Forwarder, map_message, send_map
 from rendezvous_raft.server.api.health import CheckResult, HealthReport, HealthService
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
@@ -42,16 +43,18 @@ from rendezvous_raft.server.gateway.batching import Batching
 from rendezvous_raft.server.gateway.settings import GatewayConfig, tls_files
 from rendezvous_raft.server.process.grpc_server import create_grpc_server
 from rendezvous_raft.server.process.security import check_gateway, client_credentials
+from rendezvous_raft.shard_map import HOME
 
 if TYPE_CHECKING:
     import grpc
     import grpc.aio
 
+    from rendezvous_raft._proto.rendezvous.v1.types_pb2 import ShardMap
     from rendezvous_raft.server.api.rpcs import Call
 
 CHECK_INTERVAL_S = 1.0
 CHECK_TIMEOUT_S = 10.0
-"""How often the gateway asks the nodes whether they are there, and how long they may take."""
+"""How often the gateway asks the nodes for their map, and how long they may take."""
 CONNECTION_AGE_MS = 300_000
 """After this time, a client is asked to connect again. That gives new gateways their share."""
 ADMIN_METHODS = frozenset({"GetClusterStatus", "ListServices"})
@@ -76,16 +79,18 @@ class Gateway:
         self._config = config
         self._logger = get_logger()
         self._drain = DrainSignal()
-        self._retries = OneRound(config.endpoints)
+        new_retries = partial(OneRound, awaits_hand_over=True)
+        self._router = Router(config.endpoints, config.region, new_retries)
         self._problem = "no node has answered yet"
         self._server: grpc.aio.Server | None = None
         self._stack = AsyncExitStack()
         self._registry = registry = MetricsRegistry()
         registry.add_process()
         registry.gauge("gateway_info", "Always 1. Marks a process as a gateway.").set(1)
-        self._calls = registry.counter(
-            "gateway_calls", "Calls that the gateway has passed on, by shard.", ["shard"]
-        ).labels("home")
+        self._calls = ByLabel(
+            registry.counter("gateway_calls", "Calls that the gateway has passed on.", ["shard"])
+        )
+        self._calls[HOME].inc(0)
         self._batching = Batching(config.batch_delay_s)
         registry.gauge(
             "gateway_calls_in_progress", "Calls that wait for the answer of a node."
@@ -103,14 +108,15 @@ class Gateway:
         async with AsyncExitStack() as stack:
             await self._serve_http(stack)
             forwarder = Forwarder(
-                self._retries,
+                self._router,
                 credentials=files,
                 caller_of=peer_certificate if files else lambda _context: b"",
                 drain=self._drain,
+                count=lambda shard: self._calls[shard].inc(),
             )
             stack.push_async_callback(forwarder.close)
             own = await stack.enter_async_context(
-                Relay(self._retries, credentials=files, metadata=())
+                Relay(self._router, credentials=files, metadata=())
             )
             server, address = await create_grpc_server(
                 config,
@@ -153,9 +159,17 @@ class Gateway:
         handlers = RpcHandlers(node=self, metrics=metrics, reporter=reporter)
 
         async def unary(name: str, request: Any, call: Call) -> Any:
-            self._calls.inc()
             async with self._batching:
                 return await forwarder.unary(name, request, call)
+
+        async def alone(name: str, request: Any, call: Call) -> Any:
+            response = await unary(name, request, call)
+            send_map(name, call, self._router.map, with_endpoints=False)
+            return response
+
+        async def get_shard_map(request: Any, call: Call) -> Any:
+            await forwarder.unary("GetShardMap", request, call, ANY)  # the node checks the caller
+            return admin.GetShardMapResponse(shard_map=self._map_for_clients())
 
         # The nodes apply their own limits, so these are the most that their settings allow.
         call_s = CALL_TIMEOUT_CEILING_MS / 1000
@@ -163,11 +177,11 @@ class Gateway:
         rpcs = {
             name: Rpc(partial(forwarder.stream, name), math.inf)
             if method.server_streaming
-            else Rpc(partial(unary, name), wait_s if name == "WaitRequest" else call_s)
+            else Rpc(partial(alone, name), wait_s if name == "WaitRequest" else call_s)
             for name, method in metadata_service.DESCRIPTOR.methods_by_name.items()
         }
         execute = ExecuteMethod(
-            rpcs,
+            {name: Rpc(partial(unary, name), rpc.duration_max_s) for name, rpc in rpcs.items()},
             limits=NodeLimits(),
             clock=self.clock,
             hurry=hurry,
@@ -175,12 +189,14 @@ class Gateway:
             reporter=reporter,
             drain=self._drain,
             metrics=metrics,
+            shard_map=self._map_for_clients,
         )
         rpcs["Execute"] = Rpc(execute.execute, math.inf)
         admin_rpcs = {
             name: Rpc(partial(unary if name in ADMIN_METHODS else _refuse, name), call_s)
             for name in admin_service.DESCRIPTOR.methods_by_name
         }
+        admin_rpcs["GetShardMap"] = Rpc(get_shard_map, call_s)
         health = HealthService(self, services=SERVICES, drain=self._drain)
         return [
             handlers.for_service(metadata_service.DESCRIPTOR, rpcs),
@@ -188,13 +204,16 @@ class Gateway:
             health.handler(lambda behaviour, _service, _name: behaviour),
         ]
 
+    def _map_for_clients(self) -> ShardMap | None:
+        """Returns the map without endpoints: clients choose shards, but call the gateway."""
+        found = self._router.map
+        return map_message(found, with_endpoints=False) if found.version else None
+
     async def _check_nodes(self, relay: Relay) -> None:
         while True:
             problem = ""
             try:
-                await relay.send(
-                    "ListServices", admin.ListServicesRequest(), timeout_s=CHECK_TIMEOUT_S
-                )
+                await relay.shard_map(timeout=CHECK_TIMEOUT_S)
             except RendezvousError as error:
                 problem = str(error)
             if problem and problem != self._problem:

@@ -1,0 +1,340 @@
+"""Lets a node answer for all shards, for clients that have no map or a stale one.
+
+A call for one shard goes to that shard, and the caller gets the owner's answer with the owner's
+identity and revision. Closes without a request id, lists and subscriptions cover all shards.
+
+Only the home shard forwards a call again, because the map of another shard may be stale. So a call
+makes at most two hops. A single cluster forwards nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client.relay import ANY, OneRound, Router, error_from_failure, shard_named_by
+from rendezvous_raft.errors import BranchNotFound, InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.server.api.failures import to_failure
+from rendezvous_raft.server.api.forwarding import Forwarder, accept_batches, choose_ids, send_map
+from rendezvous_raft.server.api.rpcs import Call
+from rendezvous_raft.shard_map import HOME, ShardMap, shard_of
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from rendezvous_raft.node.node import Node
+    from rendezvous_raft.server.api.drain import DrainSignal
+    from rendezvous_raft.server.api.rpcs import Context, Method, Rpc
+    from rendezvous_raft.tls.client_files import ClientTlsFiles
+
+SENDER_KEY = "rendezvous-forwarded-by"
+"""Metadata of a call that a node has forwarded: the name of that node's shard."""
+MAP_CHECK_S = 0.5
+"""How often a subscription to all shards looks whether there are others."""
+BROKEN_S = 5.0
+"""How long such a subscription continues with the other shards when one has failed."""
+_SYNCED = pb.SUBSCRIPTION_EVENT_KIND_SYNCED
+
+
+class Routing:
+    """Stands in front of the methods of a node.
+
+    Args:
+        node: the node.
+        credentials: the TLS files with which it calls other shards.
+        caller_of: see `Forwarder`.
+        drain: ends the forwarded calls that block.
+        forwarded: counts a call to the shard with this name.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        *,
+        credentials: ClientTlsFiles | None,
+        caller_of: Callable[[Context], bytes],
+        drain: DrainSignal,
+        forwarded: Callable[[str], None],
+    ) -> None:
+        self.shards = node.shards
+        self._region = node.region
+        self._new_forwarder = partial(
+            Forwarder, credentials=credentials, caller_of=caller_of, drain=drain, count=forwarded
+        )
+        self._forwarder: Forwarder | None = None
+        self._local: dict[str, Rpc] = {}
+
+    def wrap(self, rpcs: dict[str, Rpc], *, are_items: bool = False) -> dict[str, Rpc]:
+        """Returns methods that route each call, and give those of this shard to `rpcs`."""
+        self._local |= rpcs
+
+        def routed(name: str, local: Method) -> Method:
+            def method(request: Any, call: Call) -> Awaitable[Any]:
+                if self.shards.map.version or name == "Subscribe":
+                    return self._route(name, request, call, is_item=are_items)
+                return local(request, call)
+
+            return method
+
+        return {
+            name: replace(rpc, method=routed(name, rpc.method), steps=None)
+            for name, rpc in rpcs.items()
+        }
+
+    def is_own(self, request: Any) -> bool:
+        """Returns whether an item of `Execute` needs no routing."""
+        is_complete = getattr(request, "request_id", None) != ""
+        return is_complete and self._serves(shard_named_by(request))
+
+    async def close(self) -> None:
+        """Closes the connections to other shards."""
+        if self._forwarder is not None:
+            await self._forwarder.close()
+
+    async def _route(self, name: str, request: Any, call: Call, *, is_item: bool) -> Any:
+        if name.startswith("Register") and not request.request_id:
+            choose_ids(name, request, call, self._others().router)
+        shard = shard_named_by(request)
+        if name in {"ListRequests", "Subscribe"} and shard and self.shards.map.version:
+            self._check_known(shard)
+        if shard != ANY:
+            response = await self._at(shard, name, request, call)
+        elif name == "CloseBranch":
+            response = await self._close_one(request, call)
+        elif name == "CloseBranches":
+            response = await self._close_several(request, call)
+        elif name == "ListRequests":
+            response = await self._list(request, call)
+        else:
+            response = await self._subscribe(request, call)
+        if not is_item:
+            send_map(name, call, self.shards.map)
+        return response
+
+    def _check_known(self, shard: str) -> None:
+        """Keeps the home shard from answering under the name of a retired or a mistyped one."""
+        if self.shards.name == HOME and self.shards.map.get(shard) is None:
+            raise InvalidArgument.for_field("shard", f"no shard is named {shard!r:.100} at present")
+
+    def _serves(self, shard: str) -> bool:
+        own = self.shards
+        if own.name == HOME:
+            return shard == HOME or (shard != ANY and own.map.get(shard) is None)
+        return shard == own.name and not own.is_sealed
+
+    async def _at(self, shard: str, name: str, request: Any, call: Call) -> Any:
+        """Calls a method of a shard. If that is this one, or no hop is left, the node answers."""
+        if not self._serves(shard):
+            sender = call.metadata(SENDER_KEY)
+            if sender is None or (self.shards.name == HOME != sender):
+                others = self._others()
+                send = others.stream if name in {"Subscribe", "WatchRequest"} else others.unary
+                # A sealed shard asks the home shard, which is about to answer for it.
+                return await send(name, request, call, HOME if shard == self.shards.name else shard)
+            if getattr(request, "shard", self.shards.name) != self.shards.name:
+                raise Unavailable(f"this node does not belong to the shard {shard!r:.100}")
+        return await self._local[name].method(request, call)
+
+    def _others(self) -> Forwarder:
+        own, found = self.shards.name, self.shards.map
+        home = found.get(HOME)
+        if home is None or not home.addresses:
+            raise Unavailable("this node does not know where the home shard is")
+        nearest_first = sorted(home.endpoints, key=lambda one: one.region != self._region)
+        endpoints = tuple(one.address for one in nearest_first)
+        if self._forwarder is None or self._forwarder.router.home.endpoints.names != endpoints:
+            router = Router(endpoints, self._region, OneRound, falls_back=own != HOME)
+            self._forwarder = self._new_forwarder(router, metadata=((SENDER_KEY, own),))
+        self._forwarder.router.learn(found)
+        return self._forwarder
+
+    def _names(self) -> list[str]:
+        return [shard.name for shard in self.shards.map.shards] or [HOME]
+
+    # Closes
+
+    async def _close_one(self, request: pb.CloseBranchRequest, call: Call) -> Message:
+        several = pb.CloseBranchesRequest(closes=[request.close])
+        if request.HasField("await_registration"):
+            several.await_registration.CopyFrom(request.await_registration)
+        answer = await self._close_several(several, call)
+        (result,) = answer.results
+        if result.HasField("failure"):
+            raise error_from_failure(result.failure)
+        return pb.CloseBranchResponse(
+            closed=result.closed,
+            already_closed=result.already_closed,
+            revision=answer.revision,
+            cluster_identity=answer.cluster_identity,
+        )
+
+    async def _close_several(
+        self, request: pb.CloseBranchesRequest, call: Call
+    ) -> pb.CloseBranchesResponse:
+        """Sends each close to its shard, or to all. Returns when no answer can improve a result."""
+        if not 0 < len(request.closes) <= BRANCHES_PER_CALL_MAX or call.metadata(SENDER_KEY):
+            return await self._close_at(self.shards.name, request, call)
+        names, indexes = self._names(), dict[str, list[int]]()
+        for index, close in enumerate(request.closes):
+            for name in [shard_of(close.request_id)] if close.request_id else names:
+                indexes.setdefault(name, []).append(index)
+
+        async def close_at(name: str) -> tuple[list[int], pb.CloseBranchesResponse]:
+            part = pb.CloseBranchesRequest()
+            part.CopyFrom(request)
+            del part.closes[:]
+            part.closes.extend(request.closes[index] for index in indexes[name])
+            try:
+                return indexes[name], await self._close_at(name, part, call)
+            except RendezvousError as error:
+                failed = [pb.CloseResult(failure=to_failure(error))] * len(part.closes)
+                return indexes[name], pb.CloseBranchesResponse(results=failed)
+
+        best: dict[int, pb.CloseResult] = {}
+        owners: list[pb.CloseBranchesResponse] = []
+        tasks = [asyncio.create_task(close_at(name)) for name in indexes]
+        try:
+            for ending in asyncio.as_completed(tasks):
+                places, answer = await ending
+                for index, result in zip(places, answer.results, strict=True):
+                    best[index] = max(best.get(index, result), result, key=_weight)
+                if not all(result.HasField("failure") for result in answer.results):
+                    owners.append(answer)
+                if sum(not one.HasField("failure") for one in best.values()) == len(request.closes):
+                    break
+        finally:
+            await _cancel(tasks)
+        response = pb.CloseBranchesResponse(results=[best[index] for index in sorted(best)])
+        if len(owners) == 1:  # no revision covers the closes of several shards
+            response.revision = owners[0].revision
+            response.cluster_identity = owners[0].cluster_identity
+        return response
+
+    async def _close_at(
+        self, shard: str, request: pb.CloseBranchesRequest, call: Call
+    ) -> pb.CloseBranchesResponse:
+        response: pb.CloseBranchesResponse
+        if shard == self.shards.name:
+            response = await self._local["CloseBranches"].method(request, call)
+        else:
+            response = await self._at(shard, "CloseBranches", request, call)
+        return response
+
+    # Lists
+
+    async def _list(self, request: pb.ListRequestsRequest, call: Call) -> Message:
+        """Returns a page of one shard after the other. A token is `SHARD:TOKEN`."""
+        shards = self.shards.map.shards
+        names = [shard.name for shard in shards]
+        name, mark, token = request.page_token.partition(":")
+        if not mark:
+            name, token = HOME, request.page_token
+        if name not in names:
+            reason = "its shard has retired, or it is not from a list; start at the first page"
+            raise InvalidArgument.for_field("page_token", reason)
+        while True:
+            part = pb.ListRequestsRequest()
+            part.CopyFrom(request)
+            part.shard, part.page_token = name, token
+            # A revision means something only in the shard that it is from.
+            if len(names) > 1 and request.cluster_identity != shards[names.index(name)].identity:
+                part.min_revision = part.cluster_identity = 0
+            page: pb.ListRequestsResponse = await self._at(name, "ListRequests", part, call)
+            token = page.next_page_token
+            if not token:
+                name = [*names, ""][names.index(name) + 1]
+            if page.requests or token or not name:
+                following = name and f"{name}:{token}"
+                return pb.ListRequestsResponse(requests=page.requests, next_page_token=following)
+
+    # Subscriptions
+
+    async def _subscribe(self, request: pb.SubscribeRequest, call: Call) -> None:
+        """Merges the subscriptions to all shards. Ends when a shard joins or retires."""
+        names, loop = self._names(), asyncio.get_running_loop()
+        timeout = asyncio.timeout(None)
+
+        def check() -> None:
+            nonlocal timer
+            if self._names() == names:
+                timer = loop.call_later(MAP_CHECK_S, check)
+            else:
+                timeout.reschedule(0)
+
+        timer = loop.call_later(MAP_CHECK_S, check)
+        try:
+            async with timeout:
+                if len(names) == 1:
+                    await self._local["Subscribe"].method(request, call)
+                else:
+                    await self._merge(names, request, call)
+        except TimeoutError:
+            raise Unavailable("a shard has joined or retired; subscribe again") from None
+        finally:
+            timer.cancel()
+
+    async def _merge(self, names: list[str], request: pb.SubscribeRequest, call: Call) -> None:
+        accept_batches(request, call)
+        if not request.cluster_identity:
+            request.resume_revision = 0  # nobody knows of which shard it is
+        merged, tasks = _MergedCall(call, len(names)), []
+        for name in names:
+            part = pb.SubscribeRequest()
+            part.CopyFrom(request)
+            part.shard = name
+            tasks.append(asyncio.create_task(self._at(name, "Subscribe", part, merged)))
+        try:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            first = ended.pop()
+            if isinstance(first.exception(), Unavailable) and not merged.is_synced:
+                # Otherwise a shard that is down would keep the lists of the others from arriving.
+                await asyncio.wait(tasks, timeout=BROKEN_S)
+            first.result()
+        finally:
+            await _cancel(tasks)
+
+
+class _MergedCall(Call):
+    """Takes the messages of several subscriptions. Only the last `SYNCED` reaches the caller."""
+
+    __slots__ = ("_lists", "_lock")
+
+    def __init__(self, call: Call, lists: int) -> None:
+        super().__init__(call.context, call.deadline_s, call.id_source, permit=call.permit)
+        self._lists = lists
+        self._lock = asyncio.Lock()
+
+    @property
+    def is_synced(self) -> bool:
+        return not self._lists
+
+    async def write(self, message: Any) -> None:
+        async with self._lock:
+            for index, event in enumerate(message.events if self._lists else ()):
+                if event.kind == _SYNCED:
+                    self._lists -= 1
+                    if self._lists:
+                        del message.events[index]
+                    break
+            if message.events:
+                await super().write(message)
+
+
+def _weight(result: pb.CloseResult) -> int:
+    """Orders the answers to one close. "Not found" is true only if every shard says so."""
+    if not result.HasField("failure"):
+        return 3
+    if result.failure.code == BranchNotFound.code:
+        return 0
+    return 1 if result.failure.retryable else 2
+
+
+async def _cancel(tasks: Sequence[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
