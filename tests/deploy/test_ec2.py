@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
@@ -228,6 +229,79 @@ def test_an_error_says_what_was_done_and_what_to_do(
     assert f"Before this, {steps} steps were finished" in result.output[done:]
     assert "Repeat the command to continue" in result.output[done:]
     assert succeed("up", config).count("instance ") == 3
+
+
+def test_gateways_follow_the_file_and_leave_nothing_behind(
+    config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The simulation cannot replace the machines of a group, so that call has a stand-in."""
+    ec2, elb, groups = (session.client(one, REGIONS[0]) for one in ("ec2", "elbv2", "autoscaling"))
+    refreshes: list[object] = []
+    monkeypatch.setattr(groups, "start_instance_refresh", lambda **call: refreshes.append(call))
+    monkeypatch.setattr(Account, "_client", lambda _, service, region: session.client(service, region))
+
+    def update(old: str, new: str) -> str:
+        config.write_text(config.read_text("utf-8").replace(old, new), "utf-8")
+        result = CliRunner().invoke(main, ["update", "--config", str(config), "--yes"])
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    def target() -> float:
+        (policy,) = groups.describe_policies()["ScalingPolicies"]
+        return float(policy["TargetTrackingConfiguration"]["TargetValue"])
+
+    before = resources(session)
+    config.write_text(config.read_text("utf-8").replace("# gateways", "gateways"), "utf-8")
+    assert "eu-gateway: target tracking" in succeed("plan", config)
+    succeed("up", config)
+    assert succeed("up", config) == COMPLETE
+    (group,) = groups.describe_auto_scaling_groups()["AutoScalingGroups"]
+    (listener,) = elb.describe_listeners(
+        LoadBalancerArn=elb.describe_load_balancers()["LoadBalancers"][0]["LoadBalancerArn"]
+    )["Listeners"]
+    assert [listener["DefaultActions"][0]["TargetGroupArn"]] == group["TargetGroupARNs"]
+    assert (len(group["Instances"]), group["MaxSize"], target()) == (2, 10, 30), "of two cores"
+    assert "terminate" not in update("max = 10, core_percent = 60", "max = 5, core_percent = 50")
+    (group,) = groups.describe_auto_scaling_groups()["AutoScalingGroups"]
+    assert (group["MaxSize"], target(), refreshes) == (5, 25, [])
+    monkeypatch.setattr("deploy.aws.machines.updates", lambda _: ())
+    next(config.parent.glob("*.whl")).write_bytes(b"another wheel")
+    assert ["rolling replacement" in update("", "") for _ in range(2)] == [True, False]
+    succeed("down", config)
+    assert resources(session) == before
+    assert not ec2.describe_launch_templates()["LaunchTemplates"]
+    assert not elb.describe_load_balancers()["LoadBalancers"]
+    assert not elb.describe_target_groups()["TargetGroups"]
+    assert not groups.describe_auto_scaling_groups()["AutoScalingGroups"]
+
+
+def test_shards_get_free_addresses_and_only_retired_ones_are_removed(
+    config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def shard(*words: str) -> str:
+        command = ["shard", "--config", str(config), "--no-wait", *words]
+        return CliRunner().invoke(main, command).output.splitlines()[-1]
+
+    assert "Set `sharded = true`" in shard("start", "s2")
+    text = config.read_text("utf-8").replace("# sharded", "sharded")
+    config.write_text(text[: text.index('[[regions]]\nname = "us"')], "utf-8")
+    succeed("up", config)
+    assert [shard("start", "s2") for _ in range(2)] == ["10.0.1.128:7600"] * 2
+    before = resources(session)
+    assert shard("start", "s3") == "10.0.1.129:7600"
+    assert succeed("up", config) == COMPLETE
+    stored = session.client("ssm", REGIONS[0]).get_parameter(
+        Name="/rendezvous/shop/s3-eu-1/settings.toml", WithDecryption=True
+    )
+    (member,) = tomllib.loads(stored["Parameter"]["Value"])["members"]
+    assert (member["name"], member["raft_address"]) == ("s3-eu-1", "10.0.1.129:7602")
+    listed = {"name": "s3", "state": "retiring"}
+    monkeypatch.setattr("deploy.aws.machines.run", lambda *_: json.dumps({"shards": [listed]}))
+    assert "s3 is retiring, and nothing was changed" in shard("stop", "s3")
+    listed["state"] = "retired"
+    shard("stop", "s3")
+    assert resources(session) == before
+    assert not list(config.parent.glob("certs/s3-*"))
 
 
 def test_only_members_reach_the_raft_port(config: Path) -> None:

@@ -9,6 +9,7 @@ import shlex
 import shutil
 import sqlite3
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -27,6 +28,7 @@ from rendezvous_raft.cli.app import app
 from rendezvous_raft.config import load_node_config
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.monitor.settings import load_monitor_config
+from rendezvous_raft.tls.authority import Authority
 
 HELM = Path(__file__).resolve().parents[2] / "deploy" / "helm"
 GUIDE = (HELM / "README.md").read_text(encoding="utf-8")
@@ -43,6 +45,7 @@ EVERYTHING = f"""
 tls: {{secretName: certificates}}
 memberServices: {{enabled: true, annotations: {{internal: "true"}}}}
 dashboards: true
+gateways: {{enabled: true}}
 image: {{pullSecrets: [{{name: registry}}]}}
 nodeSelector: {{disk: ssd}}
 tolerations: [{{key: reserved, operator: Exists}}]
@@ -180,6 +183,35 @@ def test_the_network_policy_admits_the_pods_of_all_releases() -> None:
     assert ["from" in rule for rule in rules] == [True, False, False], "by default, everybody"
 
 
+def test_the_autoscaler_owns_the_number_of_gateways() -> None:
+    assert not [name for name in render("shop", "insecure: true") if "gateway" in name]
+    objects = render("shop", "insecure: true\ngateways: {enabled: true, corePercent: 45}")
+    scaler = objects["HorizontalPodAutoscaler/shop-gateway"]["spec"]
+    gateways = objects["{kind}/{name}".format_map(scaler["scaleTargetRef"])]["spec"]
+    assert "replicas" not in gateways
+    assert scaler["metrics"][0]["resource"]["target"]["averageValue"] == "450m"
+    labels = gateways["template"]["metadata"]["labels"].items()
+    services = {name: one["spec"] for name, one in objects.items() if name.startswith("Service/")}
+    leading_here = [name for name, spec in services.items() if spec["selector"].items() <= labels]
+    assert leading_here == ["Service/shop-gateway"]
+
+
+def test_a_shard_has_only_nodes_and_all_parts_reach_each_other() -> None:
+    home = render("shop", EVERYTHING)
+    shard = render("shop-s2", EVERYTHING + "shardOf: shop\npodMonitor: true")
+    assert not [name for name in shard if name.startswith(("Deployment", "Horizontal"))]
+    (scraped,) = shard["PodMonitor/shop-s2"]["spec"]["podMetricsEndpoints"]
+    assert scraped["relabelings"][0] == {"targetLabel": "cluster", "replacement": "rendezvous/s2"}
+    owners = [one for name, one in (home | shard).items() if name.startswith(("Depl", "Stateful"))]
+    assert len(owners) == 4
+    for policy in (home["NetworkPolicy/shop"], shard["NetworkPolicy/shop-s2"]):
+        peers = policy["spec"]["ingress"][1]["from"]
+        admitted = [one["podSelector"]["matchLabels"] for one in peers if "podSelector" in one]
+        for owner in owners:
+            labels = owner["spec"]["template"]["metadata"]["labels"]
+            assert any(wanted.items() <= labels.items() for wanted in admitted), labels
+
+
 @pytest.mark.parametrize("own", ["10.1.2.3", "fd00::3"])
 def test_pods_listen_where_port_forward_connects(own: str) -> None:
     """`echo` stands in for Rendezvous, so nothing listens."""
@@ -188,6 +220,7 @@ def test_pods_listen_where_port_forward_connects(own: str) -> None:
     for name, flags in (
         ("StatefulSet/shop", f"--grpc-address {every}:7600 --http-address {every}:7601"),
         ("Deployment/shop-monitor", f"--http-address {every}:7601"),
+        ("Deployment/shop-gateway", f"--grpc-address {every}:7600 --http-address {every}:7601"),
     ):
         (spec,) = objects[name]["spec"]["template"]["spec"]["containers"]
         command = [word.replace("exec rendezvous", "echo") for word in spec["command"][2:]]
@@ -230,7 +263,8 @@ def create_secrets(directory: Path, hosts: list[str]) -> None:
     members, monitor = re.findall(r"^ *rendezvous (cert create .*)$", section, re.MULTILINE)
     for address in Machine(directory, [Container(host, []) for host in hosts]).addresses.values():
         members += f" --host {address}"
-    for command in (members, *(monitor.replace("$region", region) for region in REGIONS)):
+    gateway = "cert create --out certs --client gateway --role gateway"
+    for command in (members, gateway, *(monitor.replace("$region", region) for region in REGIONS)):
         done = CliRunner().invoke(app, shlex.split(command.replace("certs", str(directory))))
         assert done.exit_code == 0, done.output
     for region in REGIONS:
@@ -255,7 +289,8 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
     nodes = [f"rendezvous-{region}-0.example.com" for region in REGIONS]
     tests = [f"test-{region}" for region in REGIONS]
     monitors = [f"monitor-{region}" for region in REGIONS]
-    create_secrets(tmp_path / "tls", [*nodes, *tests, *monitors])
+    everybody = [*nodes, *tests, *monitors, "gateway"]
+    create_secrets(tmp_path / "tls", everybody)
     store = tmp_path / "store.sqlite"
     with closing(sqlite3.connect(store)) as database:
         database.execute("CREATE TABLE rendezvous_branches (branch_id TEXT PRIMARY KEY)")
@@ -273,15 +308,18 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
         monitor = objects[f"Deployment/{release}-monitor"]["spec"]["template"]["spec"]
         for host, pod in zip(hosts, (node, test, monitor), strict=True):
             pods[host] = container(host, pod, objects, tmp_path / "tls" / region)
-    machine = Machine(tmp_path / "pods", [pods[host] for host in (*nodes, *tests, *monitors)])
+    gateways = render(release, f"{values}region: ap\ngateways: {{enabled: true}}")
+    gateway = gateways[f"Deployment/{release}-gateway"]["spec"]["template"]["spec"]
+    pods["gateway"] = container("gateway", gateway, gateways, tmp_path / "tls")
+    machine = Machine(tmp_path / "pods", [pods[host] for host in everybody])
     (spec,) = node["containers"]
     try:
         machine.start(nodes[0])
         machine.wait_until_ready(nodes[0], path=spec["startupProbe"]["httpGet"]["path"])
         assert probe(machine, nodes[0], spec["livenessProbe"]).status_code == 200
         assert probe(machine, nodes[0], spec["readinessProbe"]).status_code == 503
-        machine.start(*nodes[1:], monitors[0])
-        machine.wait_until_ready(*nodes)
+        machine.start(*nodes[1:], monitors[0], "gateway")
+        machine.wait_until_ready(*nodes, "gateway")
         assert machine.execute(tests[1], pods[tests[1]].command).returncode == 0
         members = machine.execute(nodes[0], "rendezvous cluster members -o json").stdout
         standings = [member["standing"] for member in json.loads(members)["members"]]
@@ -304,6 +342,7 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
         ("", "tls.secretName: name a Secret with certificates, or set insecure=true"),
         ("insecure: true\nsettings: {authorization: audit}", "audit needs certificates"),
         ("insecure: true\nsettings: {authorization: all}", "must be off, audit or enforce"),
+        ("insecure: true\ngateways: {enabled: true, maxReplicas: 1}", "must not be above"),
         ("insecure: true\nreplica: 5", "'replica' not allowed"),
         ("insecure: true\nmonitors: {watch: [{service: posts}]}", "missing property 'probe'"),
         (
@@ -362,6 +401,46 @@ def api_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
             process.wait()
 
 
+def check_the_life_of_a_shard(directory: Path) -> None:
+    """Runs deploy/helm/shard for the release `shop`. A script stands in for kubectl."""
+    (directory / "bin").mkdir()
+    for name, text in (
+        ("kubectl", 'echo "$*" >>calls; case $3 in exec) cat listed;; apply) cat;; esac'),
+        ("rendezvous", f'exec {shlex.quote(sys.executable)} -m rendezvous_raft "$@"'),
+    ):
+        (directory / "bin" / name).write_text(f"#!/bin/sh\n{text}\n", encoding="utf-8")
+        (directory / "bin" / name).chmod(0o755)
+    Authority.open(directory / "certs", cluster_id="rendezvous")
+    variables = {**os.environ, "PATH": f"{directory}/bin:{os.environ['PATH']}"}
+
+    def shard(*words: str) -> subprocess.CompletedProcess[str]:
+        command = [str(HELM / "shard"), "shop", *words]
+        return subprocess.run(
+            command, cwd=directory, env=variables, capture_output=True, text=True, check=False
+        )
+
+    def manifest() -> str:
+        command = ["helm", "get", "manifest", "shop-s2"]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+    assert "shop has certificates" in shard("start", "s2").stderr
+    started = shard("certs", "start", "s2")
+    hosts = [f"shop-s2-{number}.shop-s2-nodes.shop.svc:7600" for number in range(3)]
+    assert started.stdout.splitlines()[-1:] == [",".join(hosts)], started.stderr
+    assert all(f'grpc_address = "{host}"' in manifest() for host in hosts)
+    assert roles_in(manifest()) == (None, WITHOUT_ROLES), "as the home shard"
+    (directory / "listed").write_text("home\tactive\ns2\tdraining\n", encoding="utf-8")
+    assert "s2 is draining" in shard("certs", "stop", "s2").stderr
+    assert manifest()
+    (directory / "listed").write_text("home\tactive\n", encoding="utf-8")
+    assert [shard("certs", "stop", "s2").returncode for _ in range(2)] == [0, 0]
+    assert not manifest()
+    calls = (directory / "calls").read_text(encoding="utf-8")
+    assert "shop-s2-2-key.pem" in calls
+    assert "ca-key.pem" not in calls
+    assert "delete pvc --selector app.kubernetes.io/instance=shop-s2 " in calls
+
+
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(
     shutil.which("kube-apiserver") is None, reason="kube-apiserver is not installed"
@@ -390,6 +469,7 @@ def test_kubernetes_accepts_all_objects_and_an_upgrade_keeps_the_roles(tmp_path:
     assert roles_after("upgrade", "shop") == (None, WITHOUT_ROLES)
     assert roles_after("install", "new") == ("enforce", WITH_ROLES)
     assert roles_after("upgrade", "new") == ("enforce", WITH_ROLES)
+    check_the_life_of_a_shard(tmp_path)
 
     room = {"requests": {"storage": "1Gi"}}
     create(
