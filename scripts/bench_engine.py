@@ -36,14 +36,16 @@ from typing import IO, Any
 
 import uvloop
 
-from rendezvous_raft.core.commands import NewBranch, RegisterBranches
-from rendezvous_raft.core.results import BranchesRegistered
+from rendezvous_raft.core.commands import Command, NewBranch, RegisterBranches
+from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.core.results import Applied, BranchesRegistered
 from rendezvous_raft.limits import NodeLimits, RaftTimers
 from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.system import SystemClock
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.main import keep_collections_short
 from rendezvous_raft.types import (
     BranchId,
@@ -116,6 +118,7 @@ async def member_main(index: int, ports: list[int], directory: Path, profile: st
         for number, port in enumerate(ports, start=1)
     ]
     engine = RaftReplicator(
+        machine=STORE,
         self_name=members[index].name,
         members=members,
         cluster_id="bench",
@@ -140,7 +143,9 @@ async def member_main(index: int, ports: list[int], directory: Path, profile: st
         await engine.close()
 
 
-def state_of(engine: RaftReplicator, counts: Counts) -> dict[str, Any]:
+def state_of(
+    engine: RaftReplicator[StateMachine, Command, Applied], counts: Counts
+) -> dict[str, Any]:
     """Returns the status and the counters of this member."""
     status = engine.status()
     usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -160,7 +165,10 @@ def state_of(engine: RaftReplicator, counts: Counts) -> dict[str, Any]:
 
 
 async def propose(
-    engine: RaftReplicator, commands: Commands, order: dict[str, Any], profile: str
+    engine: RaftReplicator[StateMachine, Command, Applied],
+    commands: Commands,
+    order: dict[str, Any],
+    profile: str,
 ) -> dict[str, Any]:
     """Keeps `outstanding` commands in flight for `seconds`. Returns the latencies."""
     latencies_s: list[float] = []

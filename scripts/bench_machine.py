@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import NewBranch, RegisterBranches
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.replication.codec import decode_entry, encode_command, encode_entry
+from rendezvous_raft.replication.codec import decode_entry, encode_command
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, Region, RequestId, Service, Tag
 
 

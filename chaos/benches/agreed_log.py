@@ -36,18 +36,15 @@ from rendezvous_raft.node.ports import (
     SnapshotInfo,
     SnapshotPart,
 )
-from rendezvous_raft.replication.codec import (
-    COMMAND_VERSION,
-    CodecError,
-    decode_entry,
-    encode_command,
-    encode_entry,
-)
+from rendezvous_raft.replication.codec import COMMAND_VERSION, decode_entry, encode_command
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.parked_reports import ParkedReports
 from rendezvous_raft.replication.raft.read_barriers import ReadBarriers
 from rendezvous_raft.replication.replica import Replica
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, RequestId, Revision, Role
 
 Post = Callable[[Callable[[], object]], object]
@@ -277,7 +274,7 @@ class LogReplicator:
         """Number of entries that were applied."""
         self.parked = ParkedReports(clock)
         self._origin = f"{name} {log.begin_life()}".encode()
-        self._replica = Replica(origin=self._origin, clock=clock)
+        self._replica = Replica(machine=STORE, origin=self._origin, clock=clock)
         self._commits = GroupCommit(
             self._submit, limits=limits, clock=clock, why_waiting=self._why_nothing_is_sent
         )

@@ -42,6 +42,7 @@ from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
 from rendezvous_raft.replication.raft.member_changes import make_due_change
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.raft import Message, Raft
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Standing
 
 NO_MEMBERS = Membership(())
@@ -265,6 +266,7 @@ class BenchMember:
         self.links = BenchLinks(self._bench, self.name, self.store)
         self.log = Journal(cast("DurableLog", self.store), recovered, self.store.membership)
         self._raft = Raft(
+            command_version=STORE.command_version,
             name=self.name,
             birth=self.store.birth,
             log=self.log,
@@ -568,7 +570,7 @@ class RaftBench:
 
     def _open_link(self, one: BenchMember, other: BenchMember) -> None:
         for sender, receiver in ((one, other), (other, one)):
-            receiver.raft.peer_greeted(sender.name, sender.raft.birth)
+            receiver.raft.peer_greeted(sender.name, sender.raft.birth, STORE.command_version)
             sender.raft.peer_connected(receiver.name)
 
     def lose_messages(self, name: str) -> None:
@@ -637,7 +639,7 @@ class RaftBench:
             return  # its construction has not finished; it gets the greetings afterwards
         for other in self.members_near(member.name):
             if member.raft.membership.find(other.name) is None:
-                member.raft.peer_greeted(other.name, other.raft.birth)
+                member.raft.peer_greeted(other.name, other.raft.birth, STORE.command_version)
 
 
 def _founder(name: str) -> MemberConfig:

@@ -25,6 +25,7 @@ from chaos.crash_points.workload import exercise
 from rendezvous_raft.replication.raft.log.files import DamagedError
 from rendezvous_raft.replication.raft.tools.inspect import NoDataDirectory
 from rendezvous_raft.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.replication.store import STORE
 
 DAMAGES_PER_LIFE = 20
 BEYOND_SHARE = 0.1
@@ -170,7 +171,7 @@ async def _end_of(life: Life, damage: Damage) -> str:
 def _refused_by_verify(files: MemoryFiles) -> list[Path]:
     """Returns the files because of which `wal verify` expects a start to be refused."""
     try:
-        verdict = verify_directory(DIRECTORY, files)
+        verdict = verify_directory(DIRECTORY, STORE, files)
     except NoDataDirectory:
         return []
     if files.calls:

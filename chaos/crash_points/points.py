@@ -39,6 +39,7 @@ from chaos.crash_points.workload import WORKLOAD, Phase, exercise
 from rendezvous_raft.replication.raft.log.durable_log import DiskFull
 from rendezvous_raft.replication.raft.tools.inspect import NoDataDirectory
 from rendezvous_raft.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.replication.store import STORE
 
 POINTS_AT_ONCE = 40
 """Number of disk copies that are in memory at a time."""
@@ -166,7 +167,7 @@ def check_verdict(files: MemoryFiles) -> None:
     """Raises `AssertionError` if `wal verify` reports damage after a mere crash."""
     looked_at = files.kill()
     try:
-        verdict = verify_directory(DIRECTORY, looked_at)
+        verdict = verify_directory(DIRECTORY, STORE, looked_at)
     except NoDataDirectory:
         return
     if not verdict.is_sound:

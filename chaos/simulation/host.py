@@ -26,7 +26,7 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.stable_log import WrittenEntry
 from chaos.simulation.trace import Trace
-from rendezvous_raft.core.commands import GROUPS_VERSION
+from rendezvous_raft.core.commands import GROUPS_VERSION, Command
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.host_names import HostNames
@@ -58,6 +58,7 @@ from rendezvous_raft.replication.raft.tools.new_cluster import (
     read_directory,
 )
 from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import (
     BranchId,
     CommandId,
@@ -196,7 +197,7 @@ class Process:
     """One process, from its start to its end."""
 
     loop: ProcessLoop
-    engine: RaftReplicator
+    engine: RaftReplicator[StateMachine, Command, Applied]
     node: Node | None
     """The node on top of the engine; None if the clients use the engine directly."""
     is_open: bool = False
@@ -343,7 +344,9 @@ class Host:
             afterwards=self._afterwards,
         )
         self.process = process = self._make_process(loop)
-        opening: RaftReplicator | Node = process.node or process.engine
+        opening: RaftReplicator[StateMachine, Command, Applied] | Node = (
+            process.node or process.engine
+        )
         self.run(opening.open, partial(self._opened, process))
 
     def _make_process(self, loop: ProcessLoop) -> Process:
@@ -356,6 +359,7 @@ class Host:
             logger=self.log,
         )
         engine = RaftReplicator(
+            machine=STORE,
             self_name=NodeName(self.name),
             members=self.listed,
             joining=not self.is_founder,
@@ -404,7 +408,7 @@ class Host:
         self._links = links
         return links
 
-    def _intercept(self, engine: RaftReplicator) -> None:
+    def _intercept(self, engine: RaftReplicator[StateMachine, Command, Applied]) -> None:
         """Shows every applied entry to the judge."""
         replica = engine._replica  # noqa: SLF001 (the simulator inspects the engine)
         apply_entry, judge = replica.apply_entry, self._env.judge
@@ -486,7 +490,7 @@ class Host:
         self._env.judge.electorate.replaces(self.record, is_clone=self.is_clone)
         self._env.judge.begins(self.record)
 
-    def _intercept_restores(self, engine: RaftReplicator) -> None:
+    def _intercept_restores(self, engine: RaftReplicator[StateMachine, Command, Applied]) -> None:
         snapshots = engine._snapshots  # noqa: SLF001
         replace, judge = snapshots.replace_state, self._env.judge
 
@@ -531,7 +535,7 @@ class Host:
     def saved_state(self) -> SavedState | None:
         """Returns the state that `rendezvous cluster recover` finds here; None if there is none."""
         try:
-            return read_directory(self._directory, self.disk.owner, self.disk.memory)
+            return read_directory(self._directory, self.disk.owner, STORE, self.disk.memory)
         except NoDataDirectory:
             return None
 
@@ -544,7 +548,7 @@ class Host:
         members = members_after(saved, self.name, self._members())
         begun = begin_cluster(self._directory, owner, saved, members, files=files, rng=self._rng)
         snapshot = find_snapshots(files, self._directory)[0]
-        membership = read_backup(snapshot.path, files).membership
+        membership = read_backup(snapshot.path, STORE, files).membership
         self._env.judge.recovers(log.contents.entries, begun.index, membership)
         self._use_new_directory(Birth(begun.incarnation, founding=False))
         self.disk.recovered(begun.term, None, begun.index, [])

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
     from rendezvous_raft.config import NodeConfig
+    from rendezvous_raft.replication.machines import AnyKind
     from rendezvous_raft.replication.raft.log.metadata import Owner
     from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
 
@@ -250,13 +251,14 @@ def restore(ctx: click.Context, /, *, file: Path, config: Path | None) -> None:
 
     FILE can also be a snapshot file from the data directory of a node.
     """
+    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.log.directory import is_of_a_node  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.new_cluster import read_backup  # noqa: PLC0415
 
     session = session_of(ctx)
     node, directory = _node_of(session, config)
     with _explained(session, "use another backup"):
-        saved = read_backup(file)
+        saved = read_backup(file, kind_at(file))
 
     def choose() -> tuple[SavedState, Sequence[MemberConfig]]:
         if is_of_a_node([path.name for path in directory.iterdir()]):
@@ -269,7 +271,7 @@ def restore(ctx: click.Context, /, *, file: Path, config: Path | None) -> None:
             )
         return saved, _members(node)
 
-    _start_cluster(session, node, directory, choose)
+    _start_cluster(session, node, directory, saved.kind, choose)
 
 
 RECOVER_EPILOG = examples(
@@ -298,40 +300,46 @@ def recover(ctx: click.Context, /, *, config: Path | None, dry_run: bool, yes: b
     Run the command as the user that runs the node. The old files stay in a subdirectory `before-…`
     of the data directory.
     """
+    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.new_cluster import members_after  # noqa: PLC0415
 
     session = session_of(ctx)
     node, directory = _node_of(session, config)
+    with _explained(session, "use the version of Rendezvous that wrote the files"):
+        kind = kind_at(directory)
     if dry_run or not directory.is_dir():
-        _print_fields(session, _contents(node, _survivor(session, node, directory)))
+        _print_fields(session, _contents(node, _survivor(session, node, directory, kind)))
         return
 
     def choose() -> tuple[SavedState, Sequence[MemberConfig]]:
-        saved = _survivor(session, node, directory)
+        saved = _survivor(session, node, directory, kind)
         members = members_after(saved, node.name, _members(node))
         _warn(node, saved, [member.name for member in members if member.name != node.name])
         if not yes:
             confirm(session, "Start a new cluster from this node?")
         return saved, members
 
-    _start_cluster(session, node, directory, choose)
+    _start_cluster(session, node, directory, kind, choose)
 
 
 def _warn(node: NodeConfig, saved: SavedState, others: Sequence[str]) -> None:
     """Prints what the node has, and what an operator must know before the decision."""
-    state, identity = saved.machine.state, _identity(saved.identity)
+    identity = _identity(saved.identity)
     lines = [
         f"{node.name} has the data of cluster {identity or node.cluster_id}:",
         f"  last log entry    term {saved.term}, index {saved.index}",
-        f"  revision          {state.revision}",
-        f"  requests          {len(state.requests)}, with {state.branches_open} open branches",
+        f"  revision          {saved.machine.revision}",
     ]
+    if counts := _counts(saved):
+        lines.append(
+            "  requests          {requests}, with {branches_open} open branches".format(**counts)
+        )
     click.echo("\n".join([*lines, ""]), err=True)
     if others:
         click.echo(_WARNING.format(others=", ".join(others)), err=True)
 
 
-def _survivor(session: Session, node: NodeConfig, directory: Path) -> SavedState:
+def _survivor(session: Session, node: NodeConfig, directory: Path, kind: AnyKind) -> SavedState:
     """Returns the state of the stopped node. If it cannot be read, prints why and exits."""
     from rendezvous_raft.replication.raft.tools.inspect import NoDataDirectory  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.new_cluster import (  # noqa: PLC0415
@@ -341,7 +349,7 @@ def _survivor(session: Session, node: NodeConfig, directory: Path) -> SavedState
 
     next_step, exit_code = "check --config, and whether the files need a newer version", 1
     try:
-        return read_directory(directory, _owner(node))
+        return read_directory(directory, _owner(node, kind), kind)
     except NoDataDirectory as error:
         message, exit_code = str(error), ExitCode.USAGE
         next_step = "recover a member that has data; this one then joins by itself"
@@ -360,6 +368,7 @@ def _start_cluster(
     session: Session,
     node: NodeConfig,
     directory: Path,
+    kind: AnyKind,
     choose: Callable[[], tuple[SavedState, Sequence[MemberConfig]]],
 ) -> None:
     """Makes the node the first member of a new cluster, and prints what to do next.
@@ -370,6 +379,7 @@ def _start_cluster(
         session: prints the result.
         node: the settings of the node.
         directory: its data directory.
+        kind: its state machine.
         choose: returns the state and the members to begin with. The directory is locked.
     """
     from rendezvous_raft.replication.raft.log.directory import lock_directory  # noqa: PLC0415
@@ -392,16 +402,16 @@ def _start_cluster(
     previous = None
     with closing(lock):
         with replacing():
-            done = complete_replacement(directory, _owner(node))
+            done = complete_replacement(directory, _owner(node, kind))
         if done is None:
             saved, members = choose()
             previous = _identity(saved.identity)
             with replacing():
-                done = begin_cluster(directory, _owner(node), saved, members)
+                done = begin_cluster(directory, _owner(node, kind), saved, members)
         else:
             session.note("an earlier command was interrupted; its work is now complete")
         with replacing():
-            started = read_directory(directory, _owner(node))
+            started = read_directory(directory, _owner(node, kind), kind)
     kept = None if done.kept is None else str(done.kept)
     fields = {"previous_identity": previous, "old_files": kept}
     _print_fields(session, {**_contents(node, started), **fields})
@@ -439,10 +449,10 @@ def _node_of(session: Session, config: Path | None) -> tuple[NodeConfig, Path]:
     return node, node.data_dir
 
 
-def _owner(node: NodeConfig) -> Owner:
+def _owner(node: NodeConfig, kind: AnyKind) -> Owner:
     from rendezvous_raft.replication.raft.log.metadata import Owner  # noqa: PLC0415
 
-    return Owner(node.cluster_id, node.name)
+    return Owner(node.cluster_id, node.name, kind.name)
 
 
 def _members(node: NodeConfig) -> tuple[MemberConfig, ...]:
@@ -460,16 +470,24 @@ def _members(node: NodeConfig) -> tuple[MemberConfig, ...]:
 
 
 def _contents(node: NodeConfig, saved: SavedState) -> dict[str, object]:
-    state = saved.machine.state
     return {
         "name": node.name,
         "identity": _identity(saved.identity),
         "last_term": saved.term,
         "last_index": saved.index,
-        "revision": state.revision,
-        "requests": len(state.requests),
-        "branches_open": state.branches_open,
+        "revision": saved.machine.revision,
+        **_counts(saved),
     }
+
+
+def _counts(saved: SavedState) -> dict[str, int]:
+    """Returns the size of a metadata store. Other state machines have no such counts."""
+    from rendezvous_raft.replication.store import STORE  # noqa: PLC0415
+
+    if saved.kind is not STORE:
+        return {}
+    state = saved.machine.state
+    return {"requests": len(state.requests), "branches_open": state.branches_open}
 
 
 def _identity(identity: int) -> str | None:

@@ -66,6 +66,7 @@ def verify(ctx: click.Context, /, *, directory: Path) -> None:
     Exit status 0: all files are intact. 1: a file is damaged. 2: a running node uses the directory,
     or it does not belong to a node.
     """
+    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.verify import (  # noqa: PLC0415
         is_in_use,
         verify_directory,
@@ -79,7 +80,7 @@ def verify(ctx: click.Context, /, *, directory: Path) -> None:
             next_step="stop the node, or verify a snapshot of its file system",
             exit_code=ExitCode.USAGE,
         )
-    verdict = _read(session, directory, lambda: verify_directory(directory))
+    verdict = _read(session, directory, lambda: verify_directory(directory, kind_at(directory)))
     session.print_answer(
         {"sound": verdict.is_sound, **fields_of(verdict)}, *_verdict_tables(verdict)
     )
@@ -150,13 +151,16 @@ def inspect_wal(ctx: click.Context, /, *, directory: Path, entries: range | None
 
     Exit status 1: a node would refuse to start with this log.
     """
+    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.inspect import inspect_log  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.verify import is_in_use  # noqa: PLC0415
 
     session = session_of(ctx)
     if _read(session, directory, lambda: is_in_use(directory)):
         session.note(f"a running node uses {directory}; the end of the log may look damaged")
-    report = _read(session, directory, lambda: inspect_log(directory, entries=entries))
+    report = _read(
+        session, directory, lambda: inspect_log(directory, kind_at(directory), entries=entries)
+    )
     tables = [_log_table(report), _segments_table(report.segments)]
     if entries is not None:
         tables.append(_entries_table(report.entries))
@@ -234,6 +238,7 @@ def inspect_snapshot(ctx: click.Context, /, *, file: Path, requests: bool) -> No
 
     Exit status 1: the file is damaged. The message shows the offset and what to do.
     """
+    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.inspect import (  # noqa: PLC0415
         inspect_snapshot as inspect_file,
     )
@@ -242,7 +247,7 @@ def inspect_snapshot(ctx: click.Context, /, *, file: Path, requests: bool) -> No
     report = _read(
         session,
         file,
-        lambda: inspect_file(file, requests=requests),
+        lambda: inspect_file(file, kind_at(file), requests=requests),
         instead="use another backup; or, if this is a file of a node, ",
     )
     tables = [_snapshot_table(report), _rows_table(report)]

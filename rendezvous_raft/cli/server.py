@@ -209,9 +209,10 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
         )
     from rendezvous_raft.replication.raft.log.files import StorageError  # noqa: PLC0415
     from rendezvous_raft.replication.raft.log.metadata import Owner  # noqa: PLC0415
+    from rendezvous_raft.replication.raft.tools.inspect import machine_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin  # noqa: PLC0415
 
-    owner = Owner(node_config.cluster_id, node_config.name)
+    owner = Owner(node_config.cluster_id, node_config.name, machine_at(node_config.data_dir))
     try:
         done = prepare_rejoin(node_config.data_dir, owner)
     except (StorageError, OSError) as error:

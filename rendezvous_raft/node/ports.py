@@ -5,52 +5,54 @@ Deadlines are absolute, in seconds of `Clock.monotonic_s()`.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeAlias
 
+from rendezvous_raft import consensus
+from rendezvous_raft.consensus import (
+    HURRY_S,
+    PARKED_REPORTED_MAX,
+    REST_S,
+    ROWS_AT_ONCE,
+    Clock,
+    ClusterStatus,
+    MemberStatus,
+    SnapshotInfo,
+    SnapshotPart,
+    rest,
+)
 from rendezvous_raft.core.commands import Command
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.membership import MembershipChange
 from rendezvous_raft.types import (
     BranchId,
     CommandId,
     LeaseId,
-    NodeName,
-    Region,
     RequestId,
-    Revision,
-    Role,
-    Standing,
     SubscriberId,
 )
 
-ROWS_AT_ONCE = 250
-"""The node and the engine share one event loop. Long work on a state calls `rest` after this many
-snapshot rows, which take a few milliseconds."""
-REST_S = 0.001
-"""How long `rest` pauses. An event loop that never sleeps starves the other threads. The thread
-that syncs the log would then get so little time that a write took half a second."""
-HURRY_S = 1.5
-"""For how long `Replicator.hurry` has an effect."""
-PARKED_REPORTED_MAX = 10_000
-"""The most requests with parked waits that one node reports to the leader."""
+__all__ = [
+    "HURRY_S",
+    "PARKED_REPORTED_MAX",
+    "REST_S",
+    "ROWS_AT_ONCE",
+    "AppliedListener",
+    "Clock",
+    "ClusterStatus",
+    "IdSource",
+    "MemberStatus",
+    "NodeObserver",
+    "Replicator",
+    "SilentObserver",
+    "SnapshotInfo",
+    "SnapshotPart",
+    "rest",
+]
 
+Replicator: TypeAlias = consensus.Replicator[StateMachine, Command, Applied]
+"""The engine of the metadata store."""
 AppliedListener = Callable[[Sequence[Applied]], None]
-
-
-class Clock(Protocol):
-    """Tells the time. Tests use a clock that they control."""
-
-    def monotonic_s(self) -> float:
-        """Returns seconds from a clock that never jumps. Deadlines use it."""
-        ...
-
-    def wall_ms(self) -> int:
-        """Returns milliseconds since the epoch. Nothing expires by this clock."""
-        ...
 
 
 class IdSource(Protocol):
@@ -74,287 +76,6 @@ class IdSource(Protocol):
 
     def subscriber_id(self) -> SubscriberId:
         """Returns a new id for a subscription in a group."""
-        ...
-
-
-@dataclass(frozen=True, slots=True)
-class MemberStatus:
-    """One member of the cluster, as this node sees it."""
-
-    name: NodeName
-    region: Region
-    grpc_address: str
-    http_address: str
-    role: Role | None
-    """None if this node does not know it."""
-    connected: bool
-    match_index: int
-    """The last log index that the leader knows to be on the member. 0 if this node is not
-    leader."""
-    standing: Standing = Standing.VOTER
-    raft_address: str = ""
-    problem: str | None = None
-    """Why this node has no connection to the member, if it knows."""
-    silent_s: float | None = None
-    """For how long the member has not answered this leader, once that exceeds an election timeout.
-    The connections of a frozen process stay open."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterStatus:
-    """What the engine of this node knows about itself and its cluster."""
-
-    name: NodeName
-    region: Region
-    role: Role
-    term: int
-    leader: NodeName | None
-    revision: Revision
-    commit_index: int
-    applied_index: int
-    log_entries: int
-    durability: str
-    """`disk` or `memory`."""
-    members: tuple[MemberStatus, ...]
-    halted: str | None = None
-    """Why the engine has halted, or None while it runs. Only a restart ends this."""
-    disk_failed: bool = False
-    """Whether it halted because the disk failed. Only a new process can find out what is on it."""
-    not_member: bool = False
-    """Whether the leader says that this node is not, or not yet, a member of the cluster."""
-    unneeded_elections: int = 0
-    """How many elections this node started although it could reach its leader."""
-    read_only: str | None = None
-    """Why this node currently accepts no proposals, for example a full disk. None if it does."""
-    command_version: int = 1
-    """The newest version of commands that every member is known to be able to apply."""
-    identity: int = 0
-    """See `Replicator.identity`."""
-    waiting: str | None = None
-    """Why this node is not a member of a cluster yet, or None if it is one."""
-    log_size_bytes: int = 0
-    """The size of the log's files; 0 in memory."""
-    leader_commit_index: int = 0
-    """The highest commit index that a leader has sent, also of entries that have not arrived."""
-    catching_up: bool = False
-    """Whether this follower still receives what it missed, as a snapshot or as entries."""
-    preferred_leader_regions: tuple[str, ...] = ()
-    """This node's setting of that name."""
-    preferred_leader_notes: tuple[str, ...] = ()
-    """What is wrong with that setting, and why the leader is not in a better region."""
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotInfo:
-    """Describes a snapshot that was written."""
-
-    revision: Revision
-    index: int
-    size_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotPart:
-    """A part of a snapshot file that a client receives."""
-
-    identity: int
-    """The identity of the cluster; 0 if it has none."""
-    revision: Revision
-    """The revision of the state in the file."""
-    data: bytes
-    """The next bytes of the file."""
-
-
-class Replicator(Protocol):
-    """The engine: replicates commands, and applies committed ones to the local state in order.
-
-    Everything runs on the event loop that called `open`. The engine applies a batch of commands and
-    calls the listener with it, without an `await` in between. So a caller that reads `state` and
-    then parks, also without an `await` in between, misses no change.
-    """
-
-    @property
-    def state(self) -> StateMachine:
-        """The local replica. Read it without an `await` in between, and never change it.
-
-        Do not keep a reference: installing a snapshot replaces the object.
-        """
-        ...
-
-    @property
-    def identity(self) -> int:
-        """The identity of the cluster whose history the local state contains. Cheap.
-
-        Revisions of other clusters mean nothing here. It is 64 random bits, or 0 until the node
-        knows it. Afterwards it never changes.
-        """
-        ...
-
-    @property
-    def state_bytes_max(self) -> int:
-        """The estimated size in bytes that the state may reach. Cheap.
-
-        It is the smallest limit of this node and of the other members that it has heard from.
-        """
-        ...
-
-    def set_listener(self, listener: AppliedListener, state_replaced: Callable[[], None]) -> None:
-        """Sets the only listener. `state_replaced` is called after a snapshot was installed."""
-        ...
-
-    async def open(self) -> None:
-        """Recovers the local state and connects to the other members.
-
-        A node with a new data directory may not be a member of a cluster yet when this returns. It
-        becomes one by itself; see `ClusterStatus.waiting`.
-        """
-        ...
-
-    async def close(self) -> None:
-        """Stops the engine. Proposals in flight fail with an unknown outcome."""
-        ...
-
-    async def propose(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> Applied:
-        """Replicates a command and returns its result.
-
-        Blocks until the command is applied on this node. Works on every node whose disk is not
-        full: a follower forwards the command to the leader. If the command certainly did not reach
-        the log, the engine sends it again until the deadline. With `may_delay`, nobody waits for
-        the result, and the engine may keep the command for up to `delay_s`.
-
-        Raises:
-            NoLeader, NotReady, ReadOnly, Overloaded: the command was not proposed.
-            Unavailable: the command was not proposed. The leader cannot be reached, or is too slow.
-            Draining: the command was not proposed. This node has stopped.
-            ProposalTimeout: the command may still be applied. Retry with the same ids.
-            OutcomeUnknown: the command may still be applied. This node has halted or stopped.
-            LimitExceeded: the encoded command is too large.
-        """
-        ...
-
-    def submit(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[Applied]:
-        """Proposes a command like `propose`, but returns a future instead of blocking.
-
-        The errors of `propose` come at once, or from the future. A caller that gives up cancels the
-        future, or ends it with an error.
-        """
-        ...
-
-    async def read_barrier(self, *, deadline_s: float) -> None:
-        """Blocks until the local state contains every write that was acknowledged before the call.
-
-        Asks the leader for its confirmed commit index (ReadIndex, section 6.4 of the Raft thesis),
-        and waits until this index is applied here.
-
-        Raises:
-            NoLeader: there is no leader, or this node cannot reach it.
-            DeadlineExceeded: the local state did not get there in time.
-        """
-        ...
-
-    async def wait_applied(self, revision: Revision, *, deadline_s: float) -> None:
-        """Blocks until the local state has reached `revision`. Sends no messages.
-
-        Raises:
-            DeadlineExceeded: the local state did not get there in time.
-        """
-        ...
-
-    def status(self) -> ClusterStatus:
-        """Returns what the engine knows about itself and its cluster. Cheap."""
-        ...
-
-    async def take_snapshot(self) -> SnapshotInfo:
-        """Writes a snapshot now and drops the log entries that it covers.
-
-        Raises:
-            NotReady, Unavailable: the node has halted, or nothing has been applied yet.
-            ReadOnly: this node's disk has no room for a snapshot. Nothing changed.
-        """
-        ...
-
-    def save_snapshot(self) -> AsyncGenerator[SnapshotPart]:
-        """Yields a snapshot file of the state at the first step, while commands are applied.
-
-        Close the generator. Until then, it keeps the old version of everything that changes.
-
-        Raises:
-            NotReady, Unavailable: the node has halted, or nothing has been applied yet.
-        """
-        ...
-
-    def silent_founders(self) -> tuple[NodeName, ...]:
-        """Returns the members without whose answer this new node founds no cluster.
-
-        Raises:
-            AlreadyExists: there is a cluster, and this node belongs to it or joins it.
-        """
-        ...
-
-    async def found_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
-        """Founds a cluster without these members, which have no data. Blocks until it is founded.
-
-        Args:
-            absent: exactly the members that do not answer now.
-            deadline_s: when to give up.
-
-        Raises:
-            AlreadyExists, InvalidArgument, Unavailable: nothing was changed.
-            OutcomeUnknown: the members did not agree in time, but one may have founded the cluster.
-        """
-        ...
-
-    async def transfer_leadership(self, target: NodeName | None, *, deadline_s: float) -> NodeName:
-        """Hands the leadership to `target`, or to the most up-to-date follower; returns its name.
-
-        Blocks until the new leader is elected. Proposals wait in the meantime.
-
-        Raises:
-            Unavailable: this node is not the leader, another transfer is in progress, or no
-            follower
-                is connected and up to date. This call did not change the leader.
-            OutcomeUnknown: the follower was asked to take over, but does not lead yet. It still
-            may. InvalidArgument: `target` is not a member, or has no vote.
-        """
-        ...
-
-    async def change_membership(self, change: MembershipChange, *, deadline_s: float) -> None:
-        """Adds or removes a member. Blocks until the change is committed.
-
-        Only the leader can do this. A leader that is asked to remove itself first hands over the
-        leadership; repeat the call on the new leader. A joining member gets its vote automatically
-        when it has caught up.
-
-        Raises:
-            InvalidArgument, AlreadyExists, NotFound: the change is not possible. Nothing changed.
-            Unavailable, ReadOnly: not possible now, or not on this node. Nothing changed.
-            OutcomeUnknown: the change may still take effect.
-        """
-        ...
-
-    @property
-    def delay_s(self) -> float:
-        """How long the engine delays commands that nobody waits for, at present. Cheap."""
-        ...
-
-    def hurry(self) -> None:
-        """Makes all members delay no command for `HURRY_S`. The request may be lost."""
-        ...
-
-    def report_parked(self, request_ids: Sequence[RequestId]) -> None:
-        """Tells the leader which requests have parked waits on this node (semantics 5.2).
-
-        Call it at most once per second. The report may be lost, and the leader forgets it after a
-        few seconds.
-        """
-        ...
-
-    def parked_elsewhere(self) -> tuple[RequestId, ...]:
-        """Returns the requests that other nodes have reported to this leader recently."""
         ...
 
 
@@ -423,8 +144,3 @@ class SilentObserver:
 
     def digest_made(self, revision: int, digest: str) -> None:
         """Ignored."""
-
-
-async def rest() -> None:
-    """Pauses, so that other tasks on the event loop and other threads can run."""
-    await asyncio.sleep(REST_S)

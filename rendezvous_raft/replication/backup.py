@@ -6,22 +6,21 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import chain
 
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.snapshot import Capture
+from rendezvous_raft.consensus import ROWS_AT_ONCE, SnapshotPart, rest
 from rendezvous_raft.membership import Membership
-from rendezvous_raft.node.ports import ROWS_AT_ONCE, SnapshotPart, rest
+from rendezvous_raft.replication.machines import AnyKind, Machine
 from rendezvous_raft.replication.raft.log.payloads import membership_row
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFrame, encode_snapshot
 
 
 async def encode_state(
-    machine: StateMachine, membership: Membership, rows_at_once: int = ROWS_AT_ONCE
+    kind: AnyKind, machine: Machine, membership: Membership, rows_at_once: int = ROWS_AT_ONCE
 ) -> AsyncGenerator[bytes]:
     """Yields the state at the first step, in the chunks of a snapshot file.
 
     Other callbacks get the loop after each chunk.
     """
-    capture = Capture(machine)
+    capture = kind.capture(machine)
     try:
         rows = chain((membership_row(membership),), capture.rows())
         for chunk in encode_snapshot(rows, rows_at_once):
@@ -32,11 +31,11 @@ async def encode_state(
 
 
 async def back_up(
-    machine: StateMachine, membership: Membership, frame: SnapshotFrame
+    kind: AnyKind, machine: Machine, membership: Membership, frame: SnapshotFrame
 ) -> AsyncGenerator[SnapshotPart]:
     """Yields a snapshot file of the state at the first step. It needs no space on the disk."""
     revision = machine.revision
-    async with aclosing(encode_state(machine, membership)) as chunks:
+    async with aclosing(encode_state(kind, machine, membership)) as chunks:
         first = await anext(chunks)
         yield SnapshotPart(membership.identity, revision, frame.header + frame.add(first))
         async for chunk in chunks:

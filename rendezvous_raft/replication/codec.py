@@ -1,16 +1,14 @@
-"""Encodes and decodes commands, and the log entries that contain them.
+"""Encodes and decodes the commands of the metadata store.
 
-A command is a msgpack array `[version, kind, command id, fields…]`; an entry is a msgpack array
-`[version, origin, sequence]` followed by its commands, back to back. Versions are part of the
-format: what this version does not know is a `CodecError`, and a node that meets one
-in its log halts instead of guessing, for every guess would be a silent divergence.
+A command is a msgpack array `[version, kind, command id, fields…]`. Versions are part of the
+format: what this version does not know is a `CodecError`, and a node that meets one in its log
+halts instead of guessing, for every guess would be a silent divergence.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
-from functools import lru_cache
+from collections.abc import Callable
 from typing import Any
 
 import msgpack
@@ -43,12 +41,13 @@ from rendezvous_raft.core.commands import (
     WantedBranch,
 )
 from rendezvous_raft.limits import LIMIT_RANGES
-from rendezvous_raft.types import BranchKind, value
+from rendezvous_raft.replication.entries import Entry, read_entry
+from rendezvous_raft.replication.machines import CodecError
+from rendezvous_raft.types import BranchKind
 
 COMMAND_VERSION = EVIDENCE_VERSION
 """The highest command version that this software can apply. Each kind of command is encoded with
 the version that introduced it, so an older version can read every command that it knows."""
-ENTRY_VERSION = 1
 WHOLE_MAX = 2**48
 """The largest number in a command: 8,900 years in milliseconds. Sums of larger ones would not fit
 into a snapshot."""
@@ -69,55 +68,9 @@ class _Packer(threading.local):
 _packer = _Packer()
 
 
-class CodecError(ValueError):
-    """The bytes are not a command or entry that this version can read."""
-
-
-@value
-class Entry:
-    """The content of a log entry: one batch of commands from one node."""
-
-    origin: bytes
-    """Random id of the run of the node that made the batch. It recognises its own entries by it."""
-    sequence: int
-    """The number of the batch at its origin."""
-    commands: tuple[Command, ...]
-
-
-def encode_entry(origin: bytes, sequence: int, commands: Iterable[bytes]) -> bytes:
-    """Returns an entry with commands that are already encoded."""
-    header: bytes = msgpack.packb([ENTRY_VERSION, origin, sequence])
-    return b"".join((header, *commands))
-
-
-@lru_cache(maxsize=16)
-def decode_entry(encoded: bytes) -> Entry:
-    """Decodes an entry.
-
-    Recent results are kept, because the leader decodes an entry that another node sent twice: to
-    check it, and to apply it.
-
-    Raises:
-        CodecError: they are not an entry that this version understands.
-    """
-    try:
-        unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=max(len(encoded), 1))
-        unpacker.feed(encoded)
-        # Iterating over the unpacker would silently ignore a truncated last value.
-        unpack, tell, end = unpacker.unpack, unpacker.tell, len(encoded)
-        version, origin, sequence = unpack()
-        plain: list[object] = []
-        while tell() < end:
-            plain.append(unpack())
-    except msgpack.exceptions.OutOfData as error:
-        raise CodecError("the entry is cut off") from error
-    except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
-        raise CodecError(f"not an entry: {error}") from error
-    if version != ENTRY_VERSION:
-        raise CodecError(f"unknown entry v{version!r}")
-    if not isinstance(origin, bytes) or not isinstance(sequence, int):
-        raise CodecError("the header of the entry has fields of other types")
-    return Entry(origin, sequence, tuple(map(_from_plain, plain)))
+def decode_entry(encoded: bytes) -> Entry[Command]:
+    """Decodes a log entry of the metadata store. Raises `CodecError`."""
+    return read_entry(encoded, command_from)
 
 
 def encode_command(command: Command) -> bytes:
@@ -137,10 +90,11 @@ def decode_command(encoded: bytes) -> Command:
         fields = msgpack.unpackb(encoded, use_list=False)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
         raise CodecError(f"not a command: {error}") from error
-    return _from_plain(fields)
+    return command_from(fields)
 
 
-def _from_plain(plain: object) -> Command:
+def command_from(plain: object) -> Command:
+    """Returns the command for an unpacked msgpack value. Raises `CodecError`."""
     if not isinstance(plain, tuple) or len(plain) < 3:
         raise CodecError("a command is an array of at least three")
     version, kind, command_id = plain[:3]

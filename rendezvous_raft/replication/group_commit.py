@@ -24,11 +24,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from rendezvous_raft import errors
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.consensus import HURRY_S, Clock
 from rendezvous_raft.limits import COMMAND_BYTES_MAX, NodeLimits
-from rendezvous_raft.node.ports import HURRY_S, Clock
 
 ENTRY_PACE_S = 0.002
 ENTRY_PACE_PER_COMMAND_S = 0.0005
@@ -46,7 +46,7 @@ class Proposal:
 
     encoded: bytes
     deadline_s: float
-    answer: asyncio.Future[Applied]
+    answer: asyncio.Future[Any]
     sendings: int = 0
     """How many of its sendings may be in a log."""
 
@@ -141,15 +141,13 @@ class GroupCommit:
         self._hurried_until_s = self._clock.monotonic_s() + HURRY_S
         self.wake()
 
-    async def propose(
-        self, encoded: bytes, deadline_s: float, *, may_delay: bool = False
-    ) -> Applied:
+    async def propose(self, encoded: bytes, deadline_s: float, *, may_delay: bool = False) -> Any:
         """Blocks until this node has applied the command; errors as in `Replicator.propose`."""
         return await self.submit(encoded, deadline_s, may_delay=may_delay)
 
     def submit(
         self, encoded: bytes, deadline_s: float, *, may_delay: bool = False
-    ) -> asyncio.Future[Applied]:
+    ) -> asyncio.Future[Any]:
         """Queues a command. See `Replicator.submit`."""
         if len(encoded) > COMMAND_BYTES_MAX:
             raise errors.LimitExceeded(
@@ -162,7 +160,7 @@ class GroupCommit:
         room = self._limits.proposal_bytes_in_flight_max - len(encoded)
         if self._bytes > room and self._bytes_awaited() > room:
             raise _overloaded("proposal_bytes_in_flight_max")
-        answer: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting.append(Proposal(encoded, deadline_s, answer))
         self._count += 1
         self._bytes += len(encoded)
@@ -271,7 +269,7 @@ class GroupCommit:
         self._waiting[:0] = batch.proposals
         self._is_awaited = True
 
-    def applied(self, sequence: int, answers: Sequence[Applied]) -> None:
+    def applied(self, sequence: int, answers: Sequence[Any]) -> None:
         """Answers the proposals of a batch that this node has applied."""
         batch = self._in_flight.pop(sequence, None)
         if batch is None:

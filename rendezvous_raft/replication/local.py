@@ -9,42 +9,47 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import Generic
 
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import Command
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig, Membership, MembershipChange
-from rendezvous_raft.node.ports import (
-    AppliedListener,
+from rendezvous_raft.consensus import (
     Clock,
     ClusterStatus,
     MemberStatus,
     SnapshotInfo,
     SnapshotPart,
 )
+from rendezvous_raft.limits import NodeLimits
+from rendezvous_raft.membership import MemberConfig, Membership, MembershipChange
 from rendezvous_raft.replication.backup import back_up
-from rendezvous_raft.replication.codec import (
-    COMMAND_VERSION,
-    CodecError,
-    encode_command,
-    encode_entry,
-)
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.machines import (
+    CodecError,
+    CommandT,
+    MachineKind,
+    MachineT,
+    ResultT,
+)
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFrame
 from rendezvous_raft.replication.replica import Replica
 from rendezvous_raft.types import NodeName, RequestId, Revision, Role
 
 
-class LocalReplicator:
+class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
     """Implements `Replicator` for one node. It applies proposals at the end of a loop iteration.
 
     `cluster_id` is the name of the cluster in backups.
     """
 
     def __init__(
-        self, member: MemberConfig, *, limits: NodeLimits, clock: Clock, cluster_id: str = ""
+        self,
+        member: MemberConfig,
+        *,
+        machine: MachineKind[MachineT, CommandT, ResultT],
+        limits: NodeLimits,
+        clock: Clock,
+        cluster_id: str = "",
     ) -> None:
         self._member = member
         self.state_bytes_max = limits.state_bytes_max
@@ -52,7 +57,8 @@ class LocalReplicator:
         self._identity = secrets.randbits(64) or 1
         self._cluster_id = cluster_id
         self._origin = secrets.token_bytes(8)
-        self._replica = Replica(origin=self._origin, clock=clock)
+        self._kind = machine
+        self._replica = Replica(machine=machine, origin=self._origin, clock=clock)
         self._commits = GroupCommit(
             self._submit,
             limits=limits,
@@ -64,7 +70,7 @@ class LocalReplicator:
         self._entries = 0
 
     @property
-    def state(self) -> StateMachine:
+    def state(self) -> MachineT:
         """See `Replicator.state`."""
         return self._replica.machine
 
@@ -73,7 +79,9 @@ class LocalReplicator:
         """See `Replicator.identity`. Each start founds a new cluster, because nothing is stored."""
         return self._identity
 
-    def set_listener(self, listener: AppliedListener, state_replaced: Callable[[], None]) -> None:
+    def set_listener(
+        self, listener: Callable[[Sequence[ResultT]], None], state_replaced: Callable[[], None]
+    ) -> None:
         """See `Replicator.set_listener`."""
         self._replica.set_listener(listener, state_replaced)
 
@@ -93,18 +101,20 @@ class LocalReplicator:
         )
 
     async def propose(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> Applied:
+        self, command: CommandT, *, deadline_s: float, may_delay: bool = False
+    ) -> ResultT:
         """See `Replicator.propose`."""
         return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay)
 
     def submit(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[Applied]:
+        self, command: CommandT, *, deadline_s: float, may_delay: bool = False
+    ) -> asyncio.Future[ResultT]:
         """See `Replicator.submit`."""
         if self._halted:
             raise errors.NotReady(f"the node has halted: {self._halted}")
-        return self._commits.submit(encode_command(command), deadline_s, may_delay=may_delay)
+        return self._commits.submit(
+            self._kind.encode_command(command), deadline_s, may_delay=may_delay
+        )
 
     async def read_barrier(self, *, deadline_s: float) -> None:
         """Returns at once: this node has applied everything that it acknowledged."""
@@ -141,7 +151,7 @@ class LocalReplicator:
                 ),
             ),
             halted=self._halted,
-            command_version=COMMAND_VERSION,
+            command_version=self._kind.command_version,
             identity=self._identity,
         )
 
@@ -156,8 +166,14 @@ class LocalReplicator:
         if not self._open or self._halted:
             raise errors.NotReady(self._halted or "the node is not running")
         # A log begins with entry 2, after the base that all members share.
-        frame = SnapshotFrame(self._cluster_id, self._identity, index=self._entries + 1, term=1)
-        return back_up(self.state, Membership((self._member,)), frame)
+        frame = SnapshotFrame(
+            self._cluster_id,
+            self._identity,
+            index=self._entries + 1,
+            term=1,
+            machine=self._kind.name,
+        )
+        return back_up(self._kind, self.state, Membership((self._member,)), frame)
 
     def silent_founders(self) -> tuple[NodeName, ...]:
         """Raises `AlreadyExists`: a node in memory founds its cluster when it starts."""

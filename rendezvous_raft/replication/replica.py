@@ -6,34 +6,40 @@ All engines share it, so that an entry means the same in each of them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Generic
 
 from rendezvous_raft import errors
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
-from rendezvous_raft.node.ports import AppliedListener, Clock
-from rendezvous_raft.replication.codec import decode_entry
+from rendezvous_raft.consensus import Clock
+from rendezvous_raft.replication.entries import read_entry
 from rendezvous_raft.replication.group_commit import GroupCommit
+from rendezvous_raft.replication.machines import CommandT, MachineKind, MachineT, ResultT
 from rendezvous_raft.types import Revision
 
 
-class Replica:
+class Replica(Generic[MachineT, CommandT, ResultT]):
     """The state machine of this node.
 
     Args:
+        machine: its kind.
         origin: identifies this run of this node in the entries that it proposed.
         clock: the time.
     """
 
-    def __init__(self, *, origin: bytes, clock: Clock) -> None:
-        self.machine = StateMachine()
+    def __init__(
+        self, *, machine: MachineKind[MachineT, CommandT, ResultT], origin: bytes, clock: Clock
+    ) -> None:
+        self.kind = machine
+        self.machine = machine.empty()
         self._origin = origin
         self._clock = clock
-        self._listener: AppliedListener = lambda _batch: None
+        self._listener: Callable[[Sequence[ResultT]], None] = lambda _batch: None
         self._state_replaced: Callable[[], None] = lambda: None
         self._revision_waiters: list[tuple[Revision, asyncio.Future[None]]] = []
 
-    def set_listener(self, listener: AppliedListener, state_replaced: Callable[[], None]) -> None:
+    def set_listener(
+        self, listener: Callable[[Sequence[ResultT]], None], state_replaced: Callable[[], None]
+    ) -> None:
         """See `Replicator.set_listener`."""
         self._listener = listener
         self._state_replaced = state_replaced
@@ -44,16 +50,15 @@ class Replica:
         Raises:
             CodecError: a later version wrote the entry. The engine must halt.
         """
-        entry = decode_entry(encoded)
-        apply = self.machine.apply
-        answers: list[Applied] = [apply(command) for command in entry.commands]
+        entry = read_entry(encoded, self.kind.decode_command)
+        answers = self.kind.apply(self.machine, entry.commands)
         self._listener(answers)
         if commits is not None and entry.origin == self._origin:
             commits.applied(entry.sequence, answers)
         self._wake_waiters()
         return len(answers)
 
-    def replace(self, machine: StateMachine) -> None:
+    def replace(self, machine: MachineT) -> None:
         """Replaces the state by that of a snapshot."""
         self.machine = machine
         self._state_replaced()

@@ -27,6 +27,7 @@ from rendezvous_raft.observability.metrics import (
     SecurityMetrics,
     ServerMetrics,
 )
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.authorization import Authorizer
 from rendezvous_raft.server.api.drain import DrainSignal
@@ -331,6 +332,7 @@ def _create_engine(
 
         local = LocalReplicator(
             members[0],
+            machine=STORE,
             limits=config.node_limits(),
             clock=clock,
             cluster_id=config.cluster_id,
@@ -362,6 +364,7 @@ def _create_engine(
         logger=logger,
     )
     raft = RaftReplicator(
+        machine=STORE,
         self_name=NodeName(config.name),
         members=members,
         cluster_id=config.cluster_id,

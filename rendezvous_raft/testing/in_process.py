@@ -29,6 +29,7 @@ from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.observability.logs import get_logger
 from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
 from rendezvous_raft.replication.local import LocalReplicator
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
@@ -173,7 +174,7 @@ class InProcessNode:
         self.node = Node(
             name=name,
             region=region,
-            replicator=LocalReplicator(member, limits=limits, clock=self.clock),
+            replicator=LocalReplicator(member, machine=STORE, limits=limits, clock=self.clock),
             clock=self.clock,
             ids=RandomIds(),
             limits=limits,

@@ -22,6 +22,7 @@ from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.links.port import MakeLinks
 from rendezvous_raft.replication.raft.links.tcp import TcpLinks
 from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY, SnapshotPolicy
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Role
 
 POLL_S = 0.005
@@ -107,6 +108,7 @@ class RaftCluster:
             tls = self.keyring.link_tls(name, cluster_id=CLUSTER_ID)
             make_links = partial(TcpLinks, tls=tls)
         engine = RaftReplicator(
+            machine=STORE,
             self_name=NodeName(name),
             members=members or self.members,
             joining=joining,

@@ -11,13 +11,14 @@ from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.replication.local import LocalReplicator
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Role
 
 MEMBER = MemberConfig(NodeName("n1"), Region("eu"), "127.0.0.1:1")
 
 
 def local() -> LocalReplicator:
-    return LocalReplicator(MEMBER, limits=NodeLimits(), clock=CLOCK)
+    return LocalReplicator(MEMBER, machine=STORE, limits=NodeLimits(), clock=CLOCK)
 
 
 class LocalEngines(Engines):

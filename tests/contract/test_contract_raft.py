@@ -14,6 +14,7 @@ from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Role
 
 pytestmark = pytest.mark.slow
@@ -38,6 +39,7 @@ class RaftEngines(Engines):
     async def make_closed(self) -> Replicator:
         member = MemberConfig(NodeName("n1"), Region("eu"), "127.0.0.1:1")
         return RaftReplicator(
+            machine=STORE,
             self_name=member.name,
             members=[member],
             cluster_id="closed",

@@ -27,6 +27,7 @@ from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY, Snapshots
 from rendezvous_raft.replication.replica import Replica
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region
 
 LEADER = NodeName("a")
@@ -99,7 +100,7 @@ class Bench:
             term_at=self.terms.get,
             bytes_added=0,
         )
-        self.replica = Replica(origin=b"o", clock=CLOCK)
+        self.replica = Replica(machine=STORE, origin=b"o", clock=CLOCK)
         self.snapshots = Snapshots(
             cast("DurableLog", store),
             self.replica,

@@ -22,6 +22,7 @@ from rendezvous_raft.replication.raft.log.files import Closeable, RealFiles
 from rendezvous_raft.replication.raft.log.metadata import Owner
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Standing
 
 pytestmark = pytest.mark.slow
@@ -289,6 +290,7 @@ async def test_a_directory_of_an_older_version_gets_an_identity(tmp_path: Path) 
 
     def engine() -> RaftReplicator:
         return RaftReplicator(
+            machine=STORE,
             self_name=NodeName("n1"),
             members=[MemberConfig(NodeName("n1"), Region("eu"), "127.0.0.1:0")],
             cluster_id="cluster-a",

@@ -8,7 +8,8 @@ import pytest
 from contract_cluster import raft_cluster, until
 from replicator_contract import request
 
-from rendezvous_raft.replication.codec import encode_command, encode_entry
+from rendezvous_raft.replication.codec import encode_command
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 
 LONG = encode_entry(b"x" * 960, 1, [encode_command(request("r"))])

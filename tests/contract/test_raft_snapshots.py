@@ -19,6 +19,7 @@ from rendezvous_raft.replication.raft import snapshot_transfer
 from rendezvous_raft.replication.raft.log.durable_log import DiskFull, DurableLog, StorageError
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region
 
 LEADER = NodeName("a")
@@ -151,7 +152,7 @@ async def test_a_node_of_an_older_version_does_not_start(tmp_path: Path) -> None
         problem = f"the cluster uses commands of version {COMMAND_VERSION + 1}, but this software"
         with pytest.raises(StorageError, match=problem):
             await cluster.start("n1")
-        (found,) = verify_directory(engine._data_dir).problems
+        (found,) = verify_directory(engine._data_dir, STORE).problems
         assert problem in found.problem
 
 

@@ -25,7 +25,8 @@ from replicator_contract import branch
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import EndWait, Pulse
 from rendezvous_raft.membership import AddMember, MemberConfig, MembershipChange, RemoveMember
-from rendezvous_raft.replication.codec import encode_command, encode_entry
+from rendezvous_raft.replication.codec import encode_command
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.links.greetings import Greeting, encode_greeting
 from rendezvous_raft.replication.raft.log.files import RealFiles, StorageError

@@ -25,6 +25,7 @@ from chaos.crash_points.memory_files import MemoryFiles
 from chaos.crash_points.workload import exercise
 from rendezvous_raft.replication.raft.log.files import RealFiles
 from rendezvous_raft.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.replication.store import STORE
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +94,7 @@ def chosen(points: list[tuple[str, int]], rng: random.Random) -> list[tuple[str,
 
 async def check_next_life(directory: Path, model: Model) -> Life:
     """Runs `wal verify` on the files, then starts a process on them."""
-    assert verify_directory(directory).is_sound
+    assert verify_directory(directory, STORE).is_sound
     life = Life(MemoryFiles(), model.fork(), disk=RealFiles(), directory=directory)
     life.open()
     return life

@@ -13,12 +13,12 @@ from rendezvous_raft.core import commands as c
 from rendezvous_raft.replication.codec import (
     COMMAND_VERSION,
     WHOLE_MAX,
-    CodecError,
     decode_command,
     decode_entry,
     encode_command,
-    encode_entry,
 )
+from rendezvous_raft.replication.entries import encode_entry
+from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.types import BranchKind, CommandId
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)

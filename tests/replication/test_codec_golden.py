@@ -13,11 +13,11 @@ import pytest
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.replication.codec import (
     COMMAND_VERSION,
-    Entry,
     decode_command,
     decode_entry,
     encode_command,
 )
+from rendezvous_raft.replication.entries import Entry
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.links.greetings import (
     NOT_LISTED,
     Greeting,
@@ -160,7 +159,6 @@ def test_older_versions_can_read_a_greeting() -> None:
     """They require their own fields, and ignore all others."""
     message = received()
     assert {key: message[key] for key in OF_OLDER_VERSION} == OF_OLDER_VERSION
-    assert Greeting("b", "b:1").command_version == COMMAND_VERSION
 
 
 def test_an_invitation_contains_the_members() -> None:

@@ -14,7 +14,8 @@ from chaos.crash_points.memory_files import Crash, MemoryFiles
 from rendezvous_raft.core import snapshot as core_snapshot
 from rendezvous_raft.core.commands import RegisterRequest
 from rendezvous_raft.membership import MemberConfig, Membership
-from rendezvous_raft.replication.codec import encode_command, encode_entry
+from rendezvous_raft.replication.codec import encode_command
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.log.directory import Unfinished, lock_directory
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.files import StorageError
@@ -37,6 +38,7 @@ from rendezvous_raft.replication.raft.tools.new_cluster import (
     read_backup,
     read_directory,
 )
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import CommandId, NodeName, Region, RequestId, Standing
 
 OWNER = Owner("c", "n1")
@@ -101,13 +103,13 @@ def recover(files: MemoryFiles, seed: int = 1) -> NewCluster:
         done = complete_replacement(DIRECTORY, OWNER, files)
         if done is not None:
             return done
-        saved = read_directory(DIRECTORY, OWNER, files)
+        saved = read_directory(DIRECTORY, OWNER, STORE, files)
         members = members_after(saved, "n1", (member("n2", grpc_address="10.9.9.9:7600"),))
         return begin_cluster(DIRECTORY, OWNER, saved, members, files=files, rng=random.Random(seed))
 
 
 def test_every_entry_of_the_log_counts() -> None:
-    saved = read_directory(DIRECTORY, OWNER, old_directory())
+    saved = read_directory(DIRECTORY, OWNER, STORE, old_directory())
     assert (saved.index, saved.term, saved.identity) == (5, 4, 0xABC)
     assert set(saved.machine.state.requests) == {"r1", "r2"}
     assert saved.membership == OLD
@@ -132,7 +134,7 @@ def test_this_node_is_the_only_voter_of_a_new_cluster() -> None:
 
 
 def test_a_removed_member_can_be_recovered() -> None:
-    saved = read_directory(DIRECTORY, OWNER, old_directory())
+    saved = read_directory(DIRECTORY, OWNER, STORE, old_directory())
     removed = replace(saved, membership=OLD.without("n1"))
     members = members_after(removed, "n1", (member("n1"), member("n4")))
     assert [each.name for each in members] == ["n2", "n3", "n1"]
@@ -174,7 +176,7 @@ def test_damaged_files_are_refused_and_not_changed() -> None:
     files.flip_bit(path, 8 * (files.content(path).index(b"r1") + 1))
     before = files.calls.copy()
     with pytest.raises(DirectoryDamaged, match="no longer match their checksum"):
-        read_directory(DIRECTORY, OWNER, files)
+        read_directory(DIRECTORY, OWNER, STORE, files)
     assert files.calls == before
 
 
@@ -182,12 +184,12 @@ def test_a_directory_without_data_is_refused() -> None:
     files = MemoryFiles()
     opened(files)
     with pytest.raises(NoDataDirectory, match="only an empty log"):
-        read_directory(DIRECTORY, OWNER, files)
+        read_directory(DIRECTORY, OWNER, STORE, files)
 
 
 def test_the_directory_of_another_node_is_refused() -> None:
     with pytest.raises(StorageError, match="belongs to node 'n1'"):
-        read_directory(DIRECTORY, Owner("c", "n2"), old_directory())
+        read_directory(DIRECTORY, Owner("c", "n2"), STORE, old_directory())
 
 
 def backup() -> SavedState:
@@ -195,7 +197,7 @@ def backup() -> SavedState:
     files = old_directory()
     recover(files)
     (name,) = (name for name in files.listdir(DIRECTORY) if name.endswith(".snapshot"))
-    return read_backup(DIRECTORY / name, files)
+    return read_backup(DIRECTORY / name, STORE, files)
 
 
 @pytest.mark.parametrize("power", [False, True])

@@ -17,13 +17,15 @@ from chaos.crash_points.memory_files import MemoryFiles
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.core import snapshot as core_snapshot
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.replication.codec import encode_command, encode_entry
+from rendezvous_raft.replication.codec import encode_command
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.log.blocks import FORMAT_VERSION
 from rendezvous_raft.replication.raft.log.durable_log import DamagedError, LogEntry
 from rendezvous_raft.replication.raft.log.payloads import membership_in_row, membership_row
 from rendezvous_raft.replication.raft.log.snapshots import encode_snapshot
 from rendezvous_raft.replication.raft.tools.inspect import inspect_log, inspect_snapshot
 from rendezvous_raft.replication.raft.tools.verify import verify_directory
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, Region, RequestId, Service
 
 GOLDEN = Path(__file__).parent.parent / "golden"
@@ -151,10 +153,10 @@ def test_the_offline_tools_read_version_1() -> None:
     files = golden_files()
     before = told(files)
     files.calls.clear()
-    verdict = verify_directory(DIRECTORY, files)
+    verdict = verify_directory(DIRECTORY, STORE, files)
     assert verdict.is_sound
     assert (verdict.first_index, verdict.last_index, verdict.snapshot_index) == (5, 8, 4)
-    report = inspect_log(DIRECTORY, entries=range(6, 9), files=files)
+    report = inspect_log(DIRECTORY, STORE, entries=range(6, 9), files=files)
     assert [(entry.index, entry.term, entry.kind) for entry in report.entries] == [
         (6, 2, "no-op"),
         (7, 2, "commands"),
@@ -162,7 +164,7 @@ def test_the_offline_tools_read_version_1() -> None:
     ]
     assert [cut.from_index for segment in report.segments for cut in segment.cuts] == [6]
     assert report.end == report.durable
-    snapshot = inspect_snapshot(DIRECTORY / SNAPSHOT, requests=True, files=files)
+    snapshot = inspect_snapshot(DIRECTORY / SNAPSHOT, STORE, requests=True, files=files)
     assert [request.request_id for request in snapshot.requests] == ["r3", "r4"]
     assert snapshot.state_digest == core_snapshot.digest(machine().state)
     assert files.calls == []

@@ -16,6 +16,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
 from rendezvous_raft.replication.raft.tools.new_cluster import read_backup
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
@@ -64,7 +65,7 @@ async def test_the_file_contains_the_state(
     content = b"".join(part.data for part in received)
     assert received[-1].sha256 == hashlib.sha256(content).hexdigest()
     (tmp_path / "backup").write_bytes(content)
-    saved = read_backup(tmp_path / "backup")
+    saved = read_backup(tmp_path / "backup", STORE)
     state = server.node.replicator.state.state
     assert saved.machine.state.requests.keys() == state.requests.keys()
     assert received[-1].revision == saved.machine.revision == state.revision == 5

@@ -18,13 +18,15 @@ from concurrent.futures import Executor
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
+from typing import Generic
 
 from rendezvous_raft import errors
-from rendezvous_raft.core import snapshot as core_snapshot
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, Command
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.model import State
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.consensus import (
+    Clock,
+    ClusterStatus,
+    SnapshotInfo,
+    SnapshotPart,
+)
 from rendezvous_raft.limits import NodeLimits, RaftTimers
 from rendezvous_raft.membership import (
     MemberConfig,
@@ -32,20 +34,15 @@ from rendezvous_raft.membership import (
     MembershipChange,
     RemoveMember,
 )
-from rendezvous_raft.node.ports import (
-    AppliedListener,
-    Clock,
-    ClusterStatus,
-    SnapshotInfo,
-    SnapshotPart,
-)
-from rendezvous_raft.replication.codec import (
-    CodecError,
-    decode_entry,
-    encode_command,
-    encode_entry,
-)
+from rendezvous_raft.replication.entries import encode_entry, read_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.machines import (
+    CodecError,
+    CommandT,
+    MachineKind,
+    MachineT,
+    ResultT,
+)
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.parked_reports import ParkedReports
 from rendezvous_raft.replication.raft.founding import Founding
@@ -107,10 +104,11 @@ REOPEN_PAUSE_S = 1.0
 """How long a node that lost its seat waits after a shortage kept it from opening its files."""
 
 
-class RaftReplicator:
+class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     """Implements `Replicator` for one member of a cluster, which may be the only one.
 
     Args:
+        machine: the kind of state machine that it replicates.
         self_name: the member that this process is.
         members: the founding members, including this one. From the founding on, the log decides who
             the members are, and these entries only say where they may be reached.
@@ -152,6 +150,7 @@ class RaftReplicator:
     def __init__(
         self,
         *,
+        machine: MachineKind[MachineT, CommandT, ResultT],
         self_name: NodeName,
         members: Sequence[MemberConfig],
         cluster_id: str,
@@ -192,7 +191,8 @@ class RaftReplicator:
         self._make_links = make_links
         self._snapshot_policy = snapshot_policy
         self._preference = preference
-        self._replica = Replica(origin=self._origin, clock=clock)
+        self._kind = machine
+        self._replica = Replica(machine=machine, origin=self._origin, clock=clock)
         self._commits = GroupCommit(
             self._submit, limits=limits, clock=clock, why_waiting=self._why_proposals_wait
         )
@@ -223,7 +223,7 @@ class RaftReplicator:
     # The port
 
     @property
-    def state(self) -> StateMachine:
+    def state(self) -> MachineT:
         """See `Replicator.state`."""
         return self._replica.machine
 
@@ -240,7 +240,9 @@ class RaftReplicator:
         """
         return self._turns.last_s if self._running else self._clock.monotonic_s()
 
-    def set_listener(self, listener: AppliedListener, state_replaced: Callable[[], None]) -> None:
+    def set_listener(
+        self, listener: Callable[[Sequence[ResultT]], None], state_replaced: Callable[[], None]
+    ) -> None:
         """See `Replicator.set_listener`."""
         self._replica.set_listener(listener, state_replaced)
 
@@ -252,7 +254,7 @@ class RaftReplicator:
         """
         self._store, self._recovered = DurableLog.open(
             self._data_dir,
-            Owner(self._cluster_id, self._self.name),
+            Owner(self._cluster_id, self._self.name, self._kind.name),
             files=self._files,
             segment_bytes=self._segment_bytes,
             executor=self._executor,
@@ -268,6 +270,7 @@ class RaftReplicator:
             self._links = self._make_links(
                 name=self._self.name,
                 cluster_id=self._cluster_id,
+                machine=self._kind.name,
                 listen=self._listen,
                 positions=self._store,
                 on_message=self._on_message,
@@ -295,7 +298,7 @@ class RaftReplicator:
         if recovered.snapshot is not None:
             membership = self._snapshots.restore(recovered.snapshot)
         elif self._replica.machine.revision:
-            self._replica.replace(StateMachine())  # the seat was lost, and the log is read again
+            self._replica.replace(self._kind.empty())  # the seat was lost: read the log again
         journal = Journal(self._store, recovered, membership)
         check_identity(journal.membership.identity, metadata.identity, self._data_dir)
         if recovered.term > journal.last_term() + TERM_JUMP_MAX:
@@ -330,6 +333,7 @@ class RaftReplicator:
             problem_with=self._links.problem_with,
             has_news=self._links.greet_again,
             joined=self._got_seat,
+            command_version=self._kind.command_version,
         )
         self._links.set_peers(self._addresses(self._listed))
         self._links.greet_with(self._founding)
@@ -342,10 +346,11 @@ class RaftReplicator:
                 if self._store.metadata.identity:
                     self._store.amend(birth=birth, is_member=True)
                 else:
-                    rows = chain((membership_row(membership),), core_snapshot.rows(State()))
-                    self._snapshots.newest = self._store.found(
-                        membership.identity, birth, encode_snapshot(rows)
-                    )
+                    with contextlib.closing(self._kind.capture(self._kind.empty())) as empty:
+                        rows = chain((membership_row(membership),), empty.rows())
+                        self._snapshots.newest = self._store.found(
+                            membership.identity, birth, encode_snapshot(rows)
+                        )
                     self._journal = Journal(self._store, self._recovered, membership)
             except DiskFull:
                 return False
@@ -366,6 +371,7 @@ class RaftReplicator:
             clock=self._clock.monotonic_s,
             rng=self._rng,
             host=self,
+            command_version=self._kind.command_version,
         )
         self._raft.addresses[self._self.name] = self._own_addresses()
         self._snapshots.attach(journal, self._raft, self._reads.applied, self._links.refuse)
@@ -423,37 +429,35 @@ class RaftReplicator:
         await self._store.close()
 
     async def propose(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> Applied:
+        self, command: CommandT, *, deadline_s: float, may_delay: bool = False
+    ) -> ResultT:
         """See `Replicator.propose`."""
         return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay)
 
     def submit(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[Applied]:
+        self, command: CommandT, *, deadline_s: float, may_delay: bool = False
+    ) -> asyncio.Future[ResultT]:
         """See `Replicator.submit`."""
         if self._condition.halted is not None:
             raise errors.NotReady(f"the node has halted: {self._condition.halted}")
         self._refuse_beside_cluster()
         if self._running and (self._store.read_only is not None or self._is_cut_off()):
             raise self._why_proposals_wait()
-        may_delay = may_delay and self._all_can_hurry()
-        return self._commits.submit(encode_command(command), deadline_s, may_delay=may_delay)
+        may_delay = may_delay and self._kind.may_delay(self.state)
+        return self._commits.submit(
+            self._kind.encode_command(command), deadline_s, may_delay=may_delay
+        )
 
     @property
     def delay_s(self) -> float:
         """See `Replicator.delay_s`."""
-        return self._commits.delay_s if self._all_can_hurry() else 0.0
+        return self._commits.delay_s if self._kind.may_delay(self.state) else 0.0
 
     def hurry(self) -> None:
         """See `Replicator.hurry`."""
         self._commits.hurry()
-        if self._running and self._condition.halted is None and self._all_can_hurry():
+        if self._running and self._condition.halted is None and self._kind.may_delay(self.state):
             self._raft.ask_to_hurry()
-
-    def _all_can_hurry(self) -> bool:
-        """Older members cannot say that their callers wait, and would refuse the message."""
-        return self.state.state.version >= EVIDENCE_VERSION
 
     async def read_barrier(self, *, deadline_s: float) -> None:
         """See `Replicator.read_barrier`."""
@@ -667,7 +671,7 @@ class RaftReplicator:
         if message["type"] == "forward":
             # Every node halts at an entry that it cannot decode, and again after each restart.
             try:
-                decode_entry(message["payload"])
+                read_entry(message["payload"], self._kind.decode_command)
             except CodecError as error:
                 raise FrameError(f"the forwarded commands cannot be read: {error}") from error
         self._raft.receive(peer, message)

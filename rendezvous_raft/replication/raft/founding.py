@@ -51,6 +51,7 @@ class Founding:
         joined: called with the members when this directory got a seat. They contain the identity of
             the cluster, and the number of this directory. Returns whether that is on disk; if not,
             the next greeting tries again.
+        command_version: the highest version of commands that this node can apply.
     """
 
     def __init__(
@@ -65,7 +66,9 @@ class Founding:
         problem_with: Callable[[NodeName], str | None],
         has_news: Callable[[], None],
         joined: Callable[[Membership, Birth], bool],
+        command_version: int = 1,
     ) -> None:
+        self._command_version = command_version
         self._member = member
         self._listed = listed
         self._names = listed.names()
@@ -100,6 +103,7 @@ class Founding:
             listed=self._list_hash,
             absent=sum(1 << self._names.index(name) for name in self._ordered_absent),
             proposal=0 if founders is None else founders.identity,
+            command_version=self._command_version,
         )
 
     def admit(self, caller: Greeting) -> None:

@@ -14,16 +14,14 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from rendezvous_raft import errors
-from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.membership import Membership
-from rendezvous_raft.node.ports import (
+from rendezvous_raft.consensus import (
     ROWS_AT_ONCE,
     Clock,
     SnapshotInfo,
     SnapshotPart,
     rest,
 )
+from rendezvous_raft.membership import Membership
 from rendezvous_raft.replication.backup import back_up, encode_state
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
@@ -87,7 +85,7 @@ class Snapshots:
     def __init__(
         self,
         store: DurableLog,
-        replica: Replica,
+        replica: Replica[Any, Any, Any],
         clock: Clock,
         observer: EngineObserver,
         policy: SnapshotPolicy,
@@ -96,6 +94,7 @@ class Snapshots:
         self._policy = policy
         self._store = store
         self._replica = replica
+        self._kind = replica.kind
         self._clock = clock
         self._observer = observer
         self._bytes_covered = 0
@@ -148,21 +147,21 @@ class Snapshots:
             The membership that was in force at its last entry.
 
         Raises:
-            StorageError, SnapshotError, MembershipError: the file is damaged, or of a later
+            StorageError, ValueError: the file is damaged, or of a later
                 version; the state did not change.
         """
         rows = self._store.load_snapshot(file)
         membership = membership_in_row(next(rows, None))
-        self.replace_state(file, snapshot.load(rows))
+        self.replace_state(file, self._kind.load(rows))
         return membership
 
-    def replace_state(self, file: SnapshotFile, machine: StateMachine) -> None:
+    def replace_state(self, file: SnapshotFile, machine: Any) -> None:
         """Replaces the state by the one that was read from `file`.
 
         Raises:
             StorageError: this version does not know all commands of that state; it did not change.
         """
-        check_commands(machine.state.version, file.path)
+        check_commands(self._kind, machine, file.path)
         self.newest = file
         self._replica.replace(machine)
 
@@ -213,7 +212,7 @@ class Snapshots:
             if self.newest is not None and self.newest.index >= index:
                 return SnapshotInfo(revision, self.newest.index, self.newest.size_bytes)
             membership = self._journal.membership_at(index)
-            encoded = encode_state(machine, membership, self._policy.rows_at_once)
+            encoded = encode_state(self._kind, machine, membership, self._policy.rows_at_once)
             chunks = [chunk async for chunk in encoded]
             in_transfer = self._raft.snapshots_in_transfer()
             file = await self._store.save_snapshot(index, term, chunks, in_transfer)
@@ -231,7 +230,7 @@ class Snapshots:
         if term is None:
             raise errors.Unavailable("nothing has been applied yet; there is nothing to save")
         frame = self._store.snapshot_frame(index, term)
-        return back_up(self._replica.machine, self._journal.membership_at(index), frame)
+        return back_up(self._kind, self._replica.machine, self._journal.membership_at(index), frame)
 
     def _trim_log_before(self, index: int) -> None:
         """Drops entries before a snapshot from memory, except those that followers may need."""
@@ -364,7 +363,7 @@ class Snapshots:
         Returns:
             False if the file could not be opened because of a shortage; nothing was changed.
         """
-        chunks, loading = self._store.load_in_chunks(file), snapshot.Loading()
+        chunks, loading = self._store.load_in_chunks(file), self._kind.loading()
         try:
             first = next(chunks, [])
         except DiskFull:

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from rendezvous_raft.node.ports import Clock
-from rendezvous_raft.replication.codec import CodecError
+from rendezvous_raft.consensus import Clock
+from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.payloads import COMMANDS

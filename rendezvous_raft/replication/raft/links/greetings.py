@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.replication.machines import METADATA_STORE, cluster_fields, other_machine
 from rendezvous_raft.replication.raft.links.messages import (
     FrameError,
     is_node_name,
@@ -44,6 +44,10 @@ _NEWER_FIELDS = {
 }
 """Fields that versions before the cluster identity do not know."""
 _NUMBER_MAX = 2**64 - 1
+
+
+class OtherMachine(FrameError):
+    """The peer replicates another kind of state machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +82,7 @@ class Greeting:
     """A new directory: the identity that it would found now; 0 if it has not heard everybody."""
     answering: bool = False
     """Whether it calls only to answer a member that it does not know."""
-    command_version: int = COMMAND_VERSION
+    command_version: int = 1
     """The highest version of commands that it can apply."""
     state_bytes_max: int = _NUMBER_MAX
     """How large the state may get before it no longer fits into the memory of this node."""
@@ -87,13 +91,18 @@ class Greeting:
 
 
 def encode_greeting(
-    greeting: Greeting, *, cluster_id: str, receiver: str, kind: str = "hello"
+    greeting: Greeting,
+    *,
+    cluster_id: str,
+    receiver: str,
+    kind: str = "hello",
+    machine: str = METADATA_STORE,
 ) -> dict[str, Any]:
     """Returns a greeting as a message. `kind` is `hello`, `welcome`, `noted` or `refused`."""
     return {
         "type": kind,
         "version": GREETING_VERSION,
-        "cluster": cluster_id,
+        **cluster_fields(cluster_id, machine),
         "to": receiver,
         "from": greeting.name,
         "address": greeting.address,
@@ -115,14 +124,22 @@ def encode_greeting(
 
 
 def decode_greeting(
-    message: dict[str, Any], *, cluster_id: str, receiver: str, kind: str = "hello"
+    message: dict[str, Any],
+    *,
+    cluster_id: str,
+    receiver: str,
+    kind: str = "hello",
+    machine: str = METADATA_STORE,
 ) -> Greeting:
     """Reads a greeting.
 
     Raises:
         FrameError: the message is not such a greeting, or is for another cluster or member.
+        OtherMachine: it is from another kind of state machine.
     """
-    expected = (kind, GREETING_VERSION, cluster_id, receiver)
+    if (other := message.get("machine", METADATA_STORE)) != machine:
+        raise OtherMachine(f"the peer {other_machine(other, machine)}")
+    expected = (kind, GREETING_VERSION, cluster_fields(cluster_id, machine)["cluster"], receiver)
     found = tuple(message.get(key) for key in ("type", "version", "cluster", "to"))
     if found != expected:
         raise FrameError(f"the greeting contains {found!r}, expected {expected!r}")

@@ -135,6 +135,7 @@ class MakeLinks(Protocol):
         *,
         name: NodeName,
         cluster_id: str,
+        machine: str,
         listen: str,
         positions: Positions,
         on_message: Callable[[NodeName, dict[str, Any]], None],
@@ -148,6 +149,7 @@ class MakeLinks(Protocol):
         Args:
             name: this member.
             cluster_id: name of the cluster. Members of other clusters are refused.
+            machine: the kind of state machine. Peers of other kinds are refused.
             listen: where to listen, host:port.
             positions: how far the log is on disk.
             on_message: receives each message with its sender.

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from rendezvous_raft.host_names import HostNames
 from rendezvous_raft.listening import close_server, stop_listening
 from rendezvous_raft.membership import MEMBERS_MAX
+from rendezvous_raft.replication.machines import METADATA_STORE
 from rendezvous_raft.replication.observer import LinkObserver, SilentLinkObserver
 from rendezvous_raft.replication.raft.links import connections
 from rendezvous_raft.replication.raft.links.connections import (
@@ -30,6 +31,7 @@ from rendezvous_raft.replication.raft.links.connections import (
 )
 from rendezvous_raft.replication.raft.links.greetings import (
     Greeting,
+    OtherMachine,
     decode_greeting,
     decode_invitation,
     encode_greeting,
@@ -70,8 +72,8 @@ class TcpLinks:
     """Implements `Links` over asyncio connections.
 
     Args:
-        name, cluster_id, listen, positions, on_message, on_connected, on_greeted, on_lost, rng: see
-            `MakeLinks`.
+        name, cluster_id, listen, positions, on_message, on_connected, on_greeted, on_lost, rng,
+            machine: see `MakeLinks`.
         tls: this member's certificates, and the authorities that it trusts; None for plain text.
         silence_s: how long a peer can be silent at the TCP level before its connection closes. Use
             at most the shortest election timeout, so that new connections are tried when elections
@@ -92,6 +94,7 @@ class TcpLinks:
         on_greeted: Callable[[Greeting], None],
         on_lost: Callable[[NodeName], None],
         rng: random.Random,
+        machine: str = METADATA_STORE,
         tls: LinkTls | None = None,
         silence_s: float = SILENCE_S,
         observer: LinkObserver | None = None,
@@ -99,6 +102,7 @@ class TcpLinks:
     ) -> None:
         self.name = name
         self.cluster_id = cluster_id
+        self._machine = machine
         self.tls = tls
         self.silence_s = silence_s
         self.observer = observer or SilentLinkObserver()
@@ -271,7 +275,9 @@ class TcpLinks:
     def greeting_for(self, peer: NodeName, *, answering: bool) -> Message:
         """Returns the greeting with which a connection to a peer begins."""
         greeting = replace(self._greeter.greet(peer), answering=answering)
-        return encode_greeting(greeting, cluster_id=self.cluster_id, receiver=peer)
+        return encode_greeting(
+            greeting, cluster_id=self.cluster_id, machine=self._machine, receiver=peer
+        )
 
     def answered(self, peer: NodeName, answer: Message) -> tuple[bool, Message | None]:
         """Handles the answer to a greeting.
@@ -288,7 +294,7 @@ class TcpLinks:
         if kind not in ("welcome", "noted", "refused"):
             raise FrameError(f"the peer answered the greeting with {kind!r}")
         greeting = decode_greeting(
-            answer, cluster_id=self.cluster_id, receiver=self.name, kind=kind
+            answer, cluster_id=self.cluster_id, machine=self._machine, receiver=self.name, kind=kind
         )
         if greeting.name != peer:
             raise FrameError(f"{greeting.name!r} answers there, not {peer!r}")
@@ -314,7 +320,15 @@ class TcpLinks:
         """See `connections.Listener`."""
         if not self._is_open:
             raise FrameError("this node is starting, or has halted")
-        caller = decode_greeting(greeting, cluster_id=self.cluster_id, receiver=self.name)
+        try:
+            caller = decode_greeting(
+                greeting, cluster_id=self.cluster_id, machine=self._machine, receiver=self.name
+            )
+        except OtherMachine as error:
+            if "identity" not in greeting:
+                raise  # it would take any answer for a welcome
+            inbound.refuse(str(error), {"type": "refused", "machine": self._machine})
+            return
         if certified not in (None, caller.name):
             raise FrameError(
                 f"the caller is {caller.name!r}, but its certificate is for {certified!r}"
@@ -344,7 +358,9 @@ class TcpLinks:
         if greeting.is_member and kind != "welcome":
             # Who knows the number of this directory counts as a member (`gatekeeper.py`).
             greeting = replace(greeting, birth=replace(greeting.birth, incarnation=0))
-        return encode_greeting(greeting, cluster_id=self.cluster_id, receiver=name, kind=kind)
+        return encode_greeting(
+            greeting, cluster_id=self.cluster_id, machine=self._machine, receiver=name, kind=kind
+        )
 
     def _welcome(self, inbound: Inbound, caller: Greeting) -> None:
         sender = NodeName(caller.name)

@@ -114,7 +114,11 @@ def _open_locked(log_dir: LogDirectory, lock: Closeable, birth: Birth) -> tuple[
     metadata_file = MetadataFile(log_dir.files, log_dir.path)
     metadata = _read_or_begin(metadata_file, log_dir, birth)
     snapshots = SnapshotStore(
-        log_dir.files, log_dir.path, log_dir.owner.cluster_id, metadata.identity
+        log_dir.files,
+        log_dir.path,
+        log_dir.owner.cluster_id,
+        metadata.identity,
+        log_dir.owner.machine,
     )
     snapshots.recover()
     if not metadata.identity and snapshots.newest is not None and snapshots.newest.index == BASE[0]:

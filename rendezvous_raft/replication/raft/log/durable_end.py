@@ -15,7 +15,7 @@ from typing import Any
 
 from rendezvous_raft.replication.raft.log.blocks import BLOCK_BYTES_MAX, pack_block, unpack_block
 from rendezvous_raft.replication.raft.log.files import OpenFile, StorageError, is_full
-from rendezvous_raft.replication.raft.log.metadata import check_owner, owner_in
+from rendezvous_raft.replication.raft.log.metadata import check_owner, owner_fields, owner_in
 from rendezvous_raft.replication.raft.log.segments import LogDirectory, Spot
 
 FILE_NAME = "end"
@@ -54,8 +54,7 @@ class DurableEnd:
         block = pack_block(
             _MAGIC,
             {
-                "cluster": owner.cluster_id,
-                "node": owner.node_name,
+                **owner_fields(owner),
                 "segment": synced.segment,
                 "offset": synced.offset,
             },

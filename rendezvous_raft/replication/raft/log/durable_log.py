@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft.core.snapshot import Row
+from rendezvous_raft.replication.machines import Row
 from rendezvous_raft.replication.raft.log.directory import (
     BASE,
     Opened,

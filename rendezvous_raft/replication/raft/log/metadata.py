@@ -12,6 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rendezvous_raft.replication.machines import (
+    METADATA_STORE,
+    cluster_fields,
+    cluster_in,
+    other_machine,
+)
 from rendezvous_raft.replication.raft.log.blocks import BLOCK_BYTES_MAX, pack_block, unpack_block
 from rendezvous_raft.replication.raft.log.files import (
     DamagedError,
@@ -36,6 +42,8 @@ class Owner:
 
     cluster_id: str
     node_name: str
+    machine: str = METADATA_STORE
+    """The kind of state machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,8 +158,7 @@ class MetadataFile:
     def write(self, metadata: Metadata) -> None:
         """Replaces the file, durably. If the disk is full, it uses the reserved space."""
         fields = {
-            "cluster": metadata.owner.cluster_id,
-            "node": metadata.owner.node_name,
+            **owner_fields(metadata.owner),
             "incarnation": metadata.birth.incarnation,
             "founding": metadata.birth.founding,
             "term": metadata.term,
@@ -198,13 +205,26 @@ class MetadataFile:
         self.has_reserve = True
 
 
+def owner_fields(owner: Owner) -> dict[str, object]:
+    """Returns the fields with which the first block of a file names its owner."""
+    return {**cluster_fields(owner.cluster_id, owner.machine), "node": owner.node_name}
+
+
 def owner_in(fields: Mapping[str, Any]) -> Owner:
     """Returns the owner from the fields of a file's first block."""
-    return Owner(fields["cluster"], fields["node"])
+    cluster_id, machine = cluster_in(fields)
+    return Owner(cluster_id, fields["node"], machine)
+
+
+def check_machine(found: str, machine: str, path: Path) -> None:
+    """Raises `StorageError` if a file belongs to another kind of state machine."""
+    if found != machine:
+        raise StorageError(f"{path}: {other_machine(found, machine)}")
 
 
 def check_owner(found: Owner, owner: Owner, path: Path) -> None:
     """Raises `StorageError` if a file belongs to another cluster or node."""
+    check_machine(found.machine, owner.machine, path)
     if found != owner:
         raise StorageError(
             f"{path}: belongs to node {found.node_name!r} of cluster {found.cluster_id!r}, "

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgpack
 
-from rendezvous_raft.core.snapshot import Row
 from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.replication.machines import Row
 from rendezvous_raft.types import NodeName, Region, Standing
 
 COMMANDS, NO_OP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"

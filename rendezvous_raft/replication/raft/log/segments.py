@@ -45,7 +45,7 @@ from rendezvous_raft.replication.raft.log.blocks import (
     unpack_block,
 )
 from rendezvous_raft.replication.raft.log.files import FileLayer
-from rendezvous_raft.replication.raft.log.metadata import Owner, check_owner, owner_in
+from rendezvous_raft.replication.raft.log.metadata import Owner, check_owner, owner_fields, owner_in
 
 BLOCK_BYTES = 4096
 """The unit in which kernels write and disks lose data."""
@@ -126,8 +126,7 @@ def pack_header(header: Header, owner: Owner) -> tuple[bytes, int]:
     block = pack_block(
         _MAGIC,
         {
-            "cluster": owner.cluster_id,
-            "node": owner.node_name,
+            **owner_fields(owner),
             "number": header.number,
             "first_index": header.first_index,
             "size": header.size_bytes,

@@ -1,6 +1,6 @@
 """Snapshot files.
 
-    header    a block: cluster id and identity, index and term of the last entry in the state
+    header    a block: cluster, kind of machine, index and term of the last entry in the state
     chunk     length u32 · number of rows u32 · CRC32C u32 · the rows in msgpack
     end       0 u32 · number of all rows u32 · CRC32C u32 of the file up to here
 
@@ -22,9 +22,15 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from rendezvous_raft.core.snapshot import Row
-from rendezvous_raft.node.ports import ROWS_AT_ONCE
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.consensus import ROWS_AT_ONCE
+from rendezvous_raft.replication.machines import (
+    METADATA_STORE,
+    AnyKind,
+    Machine,
+    Row,
+    cluster_fields,
+    cluster_in,
+)
 from rendezvous_raft.replication.raft.log.blocks import (
     BLOCK_BYTES_MAX,
     crc32c,
@@ -38,7 +44,7 @@ from rendezvous_raft.replication.raft.log.files import (
     StorageError,
     disk_full_as_refusal,
 )
-from rendezvous_raft.replication.raft.log.metadata import check_identity
+from rendezvous_raft.replication.raft.log.metadata import check_identity, check_machine
 
 CHUNK_BYTES = 64 * 1024
 GENERATIONS_KEPT = 2
@@ -84,6 +90,8 @@ class SnapshotHeader:
     """The checksum of everything before it."""
     identity: int = 0
     """The identity of the cluster; 0 in files of versions that knew none."""
+    machine: str = METADATA_STORE
+    """The kind of state machine."""
 
 
 class Chunk(NamedTuple):
@@ -122,8 +130,10 @@ def _chunk(packed: bytes, count: int) -> bytes:
 class SnapshotFrame:
     """Makes the bytes of a snapshot file: `header`, then each chunk, then `end`."""
 
-    def __init__(self, cluster_id: str, identity: int, index: int, term: int) -> None:
-        fields: dict[str, object] = {"cluster": cluster_id, "index": index, "term": term}
+    def __init__(
+        self, cluster_id: str, identity: int, index: int, term: int, machine: str = METADATA_STORE
+    ) -> None:
+        fields = {**cluster_fields(cluster_id, machine), "index": index, "term": term}
         if identity:
             fields["identity"] = identity
         self.header = pack_block(_MAGIC, fields)
@@ -237,13 +247,19 @@ class SnapshotStore:
     """The snapshots in a directory."""
 
     def __init__(
-        self, files: FileLayer, directory: Path, cluster_id: str, identity: int = 0
+        self,
+        files: FileLayer,
+        directory: Path,
+        cluster_id: str,
+        identity: int = 0,
+        machine: str = METADATA_STORE,
     ) -> None:
         self.files = files
         self.directory = directory
         self.identity = identity
         """The identity of the cluster; 0 until it is known."""
         self._cluster_id = cluster_id
+        self._machine = machine
         self._kept: list[SnapshotFile] = []
 
     @property
@@ -277,7 +293,7 @@ class SnapshotStore:
 
     def frame(self, index: int, term: int) -> SnapshotFrame:
         """Returns what makes the bytes of a new file."""
-        return SnapshotFrame(self._cluster_id, self.identity, index, term)
+        return SnapshotFrame(self._cluster_id, self.identity, index, term, self._machine)
 
     def publish(self, temporary: Path, index: int, term: int, size_bytes: int) -> SnapshotFile:
         """Gives a synced file its final name, durably. Blocks."""
@@ -329,6 +345,7 @@ class SnapshotStore:
             file = self.files.open(snapshot.path)
         try:
             header = read_header(file, snapshot.path)
+            check_machine(header.machine, self._machine, snapshot.path)
             check_header(header, snapshot, self._cluster_id, self.identity)
             yield from read_chunks(file, header, snapshot.path)
         finally:
@@ -356,13 +373,15 @@ def read_header(file: OpenFile, path: Path) -> SnapshotHeader:
     except DamagedError as error:
         raise SnapshotDamaged(path, error.offset, "the header is damaged") from error
     read: Any = fields
+    cluster_id, machine = cluster_in(fields)
     return SnapshotHeader(
-        read["cluster"],
+        cluster_id,
         read["index"],
         read["term"],
         end=end,
         crc=crc32c(content[:end]),
         identity=read.get("identity", 0),
+        machine=machine,
     )
 
 
@@ -409,15 +428,16 @@ def rows_of(chunk: Chunk, path: Path) -> list[Row]:
     return rows
 
 
-def check_commands(state_version: int, path: Path) -> None:
+def check_commands(kind: AnyKind, machine: Machine, path: Path) -> None:
     """Raises `StorageError` if the state may contain commands that this version does not know.
 
     Otherwise an older version would vote and acknowledge entries until one made it halt.
     """
-    if state_version > COMMAND_VERSION:
+    state_version = kind.version_in_use(machine)
+    if state_version > kind.command_version:
         raise StorageError(
             f"{path}: the cluster uses commands of version {state_version}, but this software only"
-            f" knows versions up to {COMMAND_VERSION}; install a newer version of Rendezvous"
+            f" knows versions up to {kind.command_version}; install a newer version of Rendezvous"
         )
 
 

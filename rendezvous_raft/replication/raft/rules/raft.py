@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, Protocol
 
 from rendezvous_raft.limits import RaftTimers
 from rendezvous_raft.membership import MemberConfig, Membership
-from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.links.port import Sender
 from rendezvous_raft.replication.raft.log.files import DiskFull
@@ -168,6 +167,7 @@ class Raft:
         clock: monotonic seconds.
         rng: randomness for timeouts.
         host: the engine.
+        command_version: the highest version of commands that this member can apply.
     """
 
     candidacy: Mapping[str, int] = MappingProxyType({})
@@ -186,7 +186,9 @@ class Raft:
         clock: Callable[[], float],
         rng: random.Random,
         host: Host,
+        command_version: int,
     ) -> None:
+        self.own_command_version = command_version
         self.name = name
         self.birth = birth
         self.log = log
@@ -447,9 +449,7 @@ class Raft:
             self.progress[peer].restart(self.log.last_index())
             self._replicate(peer)
 
-    def peer_greeted(
-        self, peer: NodeName, birth: Birth, command_version: int = COMMAND_VERSION
-    ) -> None:
+    def peer_greeted(self, peer: NodeName, birth: Birth, command_version: int = 1) -> None:
         """A peer connected to this node and said which directory it has and which commands."""
         self.directories[peer] = birth
         self._command_versions[peer] = command_version
@@ -486,7 +486,7 @@ class Raft:
         A member that is not connected counts as version 1.
         """
         others = (self._command_versions.get(peer, 1) for peer in self.peers)
-        return min([COMMAND_VERSION, *others])
+        return min([self.own_command_version, *others])
 
     # Membership
 

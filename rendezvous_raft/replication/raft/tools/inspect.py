@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields
+from contextlib import closing, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgpack
 
-from rendezvous_raft.core import snapshot as core_snapshot
-from rendezvous_raft.core.commands import Command
-from rendezvous_raft.core.snapshot import Row, SnapshotError
 from rendezvous_raft.membership import MemberConfig
-from rendezvous_raft.replication.codec import CodecError, decode_entry
+from rendezvous_raft.replication.entries import read_entry
+from rendezvous_raft.replication.machines import METADATA_STORE, AnyKind, CodecError, Row
 from rendezvous_raft.replication.raft.log.blocks import FORMAT_VERSION
 from rendezvous_raft.replication.raft.log.directory import has_metadata, is_of_a_node
 from rendezvous_raft.replication.raft.log.durable_end import DurableEnd
@@ -24,7 +24,14 @@ from rendezvous_raft.replication.raft.log.files import (
     ReadOnlyFiles,
     StorageError,
 )
-from rendezvous_raft.replication.raft.log.metadata import Metadata, MetadataFile, Owner
+from rendezvous_raft.replication.raft.log.metadata import (
+    FILE_NAME,
+    NEXT_NAME,
+    Metadata,
+    MetadataFile,
+    Owner,
+    check_machine,
+)
 from rendezvous_raft.replication.raft.log.payloads import (
     COMMANDS,
     MEMBERSHIP,
@@ -156,12 +163,13 @@ class LogReport:
 
 
 def inspect_log(
-    directory: Path, *, entries: range | None = None, files: FileLayer | None = None
+    directory: Path, kind: AnyKind, *, entries: range | None = None, files: FileLayer | None = None
 ) -> LogReport:
     """Describes a log, as far as it can be read. Blocks.
 
     Args:
         directory: the data directory of a member.
+        kind: its state machine.
         entries: the indexes of the entries to decode; none by default.
         files: the file system; the real one by default, opened for reading only.
 
@@ -180,6 +188,7 @@ def inspect_log(
     owner = metadata.owner if metadata else owner_in_log(directory, files)
     if owner is None:
         raise StorageError(problem)
+    check_machine(owner.machine, kind.name, directory)
     log_dir = LogDirectory(files, directory, owner, SEGMENT_BYTES)
     numbers = segment_numbers(names)
     reading = None
@@ -201,7 +210,7 @@ def inspect_log(
         durable=Position(*log.vouched) if log else None,
         cut=log.contents.cut if log else None,
         problem=problem,
-        entries=tuple(read_entries(log_dir, numbers, entries)) if entries is not None else (),
+        entries=tuple(read_entries(log_dir, kind, numbers, entries)) if entries is not None else (),
     )
 
 
@@ -252,12 +261,13 @@ def _add_to_spans(spans: list[TermSpan], index: int, term: int) -> None:
 
 
 def read_entries(
-    log_dir: LogDirectory, numbers: list[int], wanted: range | None = None
+    log_dir: LogDirectory, kind: AnyKind, numbers: list[int], wanted: range | None = None
 ) -> Iterator[EntryReport]:
     """Yields the valid entries of the segments, decoded as far as possible.
 
     Args:
         log_dir: where the log is.
+        kind: its state machine.
         numbers: the numbers of the segments.
         wanted: the indexes to decode; None for all.
     """
@@ -275,25 +285,29 @@ def read_entries(
                 found = {index: found[index] for index in found if index < frame.index}
             elif frame.kind == Kind.ENTRY and (wanted is None or frame.index in wanted):
                 found[frame.index] = _entry(
-                    frame.index, frame.term, frame.payload, segment=number, offset=start
+                    kind, frame.index, frame.term, frame.payload, segment=number, offset=start
                 )
             start = frame.end
     yield from found.values()
 
 
-def _entry(index: int, term: int, payload: bytes, *, segment: int, offset: int) -> EntryReport:
+def _entry(
+    machine: AnyKind, index: int, term: int, payload: bytes, *, segment: int, offset: int
+) -> EntryReport:
     kind, origin, sequence, problem = "other", "", None, None
     commands: tuple[CommandReport, ...] = ()
     if payload[:1] == NO_OP:
         kind = "no-op"
     elif payload[:1] == COMMANDS:
         try:
-            decoded = decode_entry(payload[1:])
+            decoded = read_entry(payload[1:], machine.decode_command)
         except CodecError as error:
             kind, problem = "damaged", str(error)
         else:
             kind, origin, sequence = "commands", decoded.origin.hex(), decoded.sequence
-            commands = tuple(map(_command, decoded.commands))
+            commands = tuple(
+                CommandReport(type(one).__name__, machine.describe(one)) for one in decoded.commands
+            )
     elif payload[:1] == MEMBERSHIP:
         try:
             members = decode_membership(payload[1:]).members
@@ -306,17 +320,11 @@ def _entry(index: int, term: int, payload: bytes, *, segment: int, offset: int) 
     )
 
 
-def _command(command: Command) -> CommandReport:
-    shown = {field.name: getattr(command, field.name) for field in fields(command)}
-    shown["command_id"] = command.command_id.hex()
-    return CommandReport(type(command).__name__, shown)
-
-
-def can_be_decoded(payload: bytes) -> bool:
+def can_be_decoded(kind: AnyKind, payload: bytes) -> bool:
     """Returns whether this version can apply the entry."""
     try:
         if payload[:1] == COMMANDS:
-            decode_entry(payload[1:])
+            read_entry(payload[1:], kind.decode_command)
         elif payload[:1] == MEMBERSHIP:
             decode_membership(payload[1:])
     except (CodecError, MembershipError):
@@ -359,6 +367,23 @@ def owner_in_log(directory: Path, files: FileLayer) -> Owner | None:
     return None
 
 
+def machine_at(path: Path, files: FileLayer | None = None) -> str:
+    """Returns the kind of state machine that a data directory or a snapshot file names.
+
+    If no file can be read, it is the metadata store. The tool that runs next reports the damage.
+    """
+    files = files or ReadOnlyFiles()
+    with suppress(OSError), closing(files.open(path)) as file:
+        return read_header(file, path).machine
+    for name in (FILE_NAME, NEXT_NAME):
+        with suppress(OSError):
+            return MetadataFile(files, path, name).read_of_any().owner.machine
+    with suppress(OSError):
+        if owner := owner_in_log(path, files):
+            return owner.machine
+    return METADATA_STORE
+
+
 # Snapshots
 
 
@@ -369,17 +394,6 @@ class RowsOfKind:
     kind: str
     rows: int
     size_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class RequestReport:
-    """A request in a snapshot."""
-
-    request_id: str
-    branches: int
-    open_branches: int
-    services: tuple[str, ...]
-    at_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,16 +422,17 @@ class SnapshotReport:
     """The result of `rendezvous cluster digest` for a node at this revision."""
     sha256: str
     """The result of `sha256sum` for the file."""
-    requests: tuple[RequestReport, ...]
+    requests: tuple[Any, ...]
 
 
 def inspect_snapshot(
-    path: Path, *, requests: bool = False, files: FileLayer | None = None
+    path: Path, kind: AnyKind, *, requests: bool = False, files: FileLayer | None = None
 ) -> SnapshotReport:
     """Describes a snapshot file with any name. Blocks.
 
     Args:
         path: the file.
+        kind: its state machine.
         requests: whether to list the requests in it.
         files: the file system; the real one by default, opened for reading only.
 
@@ -427,31 +442,33 @@ def inspect_snapshot(
     """
     file = (files or ReadOnlyFiles()).open(path)
     kinds: dict[str, RowsOfKind] = {}
-    seen: dict[str, Row] = {}
+    last_row: Row = []
     chunks = 0
 
     def counted() -> Iterator[Row]:
-        nonlocal chunks
+        nonlocal chunks, last_row
         for chunk in read_chunks(file, header, path):
             chunks += 1
             for row in rows_of(chunk, path):
-                kind = str(row[0]) if row else ""
-                before = kinds.get(kind, RowsOfKind(kind, 0, 0))
+                name = str(row[0]) if row else ""
+                before = kinds.get(name, RowsOfKind(name, 0, 0))
                 size = before.size_bytes + len(msgpack.packb(row))
-                kinds[kind] = RowsOfKind(kind, before.rows + 1, size)
-                seen[kind] = row
+                kinds[name] = RowsOfKind(name, before.rows + 1, size)
+                last_row = row
                 yield row
 
     try:
         header = read_header(file, path)
+        check_machine(header.machine, kind.name, path)
         rows = counted()
         membership = membership_in_row(next(rows, None))
-        state = core_snapshot.load(rows).state
+        machine = kind.load(rows)
         size, sha256 = file.size(), _sha256(file)
-    except (SnapshotError, MembershipError) as error:
+    except ValueError as error:
         raise SnapshotDamaged(path, 0, str(error)) from error
     finally:
         file.close()
+    summary = kind.summarize(machine, last_row, requests=requests)
     return SnapshotReport(
         path=path,
         size_bytes=size,
@@ -460,25 +477,16 @@ def inspect_snapshot(
         index=header.index,
         term=header.term,
         file_version=FORMAT_VERSION,
-        state_version=core_snapshot.FORMAT_VERSION,
-        revision=state.revision,
-        time_ms=state.time_ms,
+        state_version=summary.format_version,
+        revision=machine.revision,
+        time_ms=summary.time_ms,
         chunks=chunks,
         members=membership.members,
         kinds=tuple(kinds.values()),
-        digest=str(seen["end"][2]),
-        state_digest=core_snapshot.digest(state),
+        digest=summary.digest,
+        state_digest=summary.state_digest,
         sha256=sha256,
-        requests=tuple(
-            RequestReport(
-                request.request_id,
-                len(request.branches),
-                len(request.open_branches),
-                tuple(sorted({str(branch.service) for branch in request.branches})),
-                request.at_ms,
-            )
-            for request in (state.requests.values() if requests else ())
-        ),
+        requests=summary.requests,
     )
 
 

@@ -23,12 +23,11 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
-from rendezvous_raft.core import snapshot as core_snapshot
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.snapshot import SnapshotError
 from rendezvous_raft.membership import MemberConfig, Membership
-from rendezvous_raft.replication.codec import decode_entry
+from rendezvous_raft.replication.entries import read_entry
+from rendezvous_raft.replication.machines import AnyKind
 from rendezvous_raft.replication.raft.log.directory import BASE, entries_after
 from rendezvous_raft.replication.raft.log.durable_log import SEGMENT_BYTES
 from rendezvous_raft.replication.raft.log.files import (
@@ -44,12 +43,12 @@ from rendezvous_raft.replication.raft.log.metadata import (
     Metadata,
     MetadataFile,
     Owner,
+    check_machine,
     new_directory_number,
 )
 from rendezvous_raft.replication.raft.log.payloads import (
     COMMANDS,
     MEMBERSHIP,
-    MembershipError,
     decode_membership,
     membership_in_row,
     membership_row,
@@ -93,7 +92,9 @@ class SavedState:
     """The last log entry in the state."""
     term: int
     """The term of that entry."""
-    machine: StateMachine
+    kind: AnyKind
+    machine: Any
+    """The state, a machine of that kind."""
     membership: Membership
     """The members at that entry; empty if the log does not name any yet."""
 
@@ -114,7 +115,7 @@ class NewCluster:
 # Reading a state
 
 
-def read_backup(path: Path, files: FileLayer | None = None) -> SavedState:
+def read_backup(path: Path, kind: AnyKind, files: FileLayer | None = None) -> SavedState:
     """Reads and verifies a snapshot file with any name. Blocks.
 
     Raises:
@@ -123,19 +124,22 @@ def read_backup(path: Path, files: FileLayer | None = None) -> SavedState:
     """
     with closing((files or ReadOnlyFiles()).open(path)) as file:
         header = read_header(file, path)
+        check_machine(header.machine, kind.name, path)
         rows = (row for chunk in read_chunks(file, header, path) for row in rows_of(chunk, path))
         try:
             membership = membership_in_row(next(rows, None))
-            machine = core_snapshot.load(rows)
-        except (SnapshotError, MembershipError) as error:
+            machine = kind.load(rows)
+        except ValueError as error:
             raise SnapshotDamaged(path, 0, str(error)) from error
-    check_commands(machine.state.version, path)
+    check_commands(kind, machine, path)
     return SavedState(
-        header.cluster_id, header.identity, header.index, header.term, machine, membership
+        header.cluster_id, header.identity, header.index, header.term, kind, machine, membership
     )
 
 
-def read_directory(directory: Path, owner: Owner, files: FileLayer | None = None) -> SavedState:
+def read_directory(
+    directory: Path, owner: Owner, kind: AnyKind, files: FileLayer | None = None
+) -> SavedState:
     """Returns the state of a stopped node, with every entry of its log. Changes no file. Blocks.
 
     Nobody can say any more which of the last entries were committed, so all of them count.
@@ -146,16 +150,16 @@ def read_directory(directory: Path, owner: Owner, files: FileLayer | None = None
         StorageError: the files belong to another node or version.
     """
     files = files or ReadOnlyFiles()
-    verdict = verify_directory(directory, files)
+    verdict = verify_directory(directory, kind, files)
     if any(problem.refused for problem in verdict.problems):
         raise DirectoryDamaged(verdict)
     metadata = MetadataFile(files, directory).read(owner)
     snapshots = sorted(find_snapshots(files, directory), key=lambda each: each.index)
     if snapshots:
-        saved = read_backup(snapshots[-1].path, files)
+        saved = read_backup(snapshots[-1].path, kind, files)
     else:
         saved = SavedState(
-            owner.cluster_id, metadata.identity, *BASE, StateMachine(), Membership(())
+            owner.cluster_id, metadata.identity, *BASE, kind, kind.empty(), Membership(())
         )
     log = read_log(LogDirectory(files, directory, owner, SEGMENT_BYTES), metadata.newest_segment)
     entries = entries_after(directory, log.contents, saved.index, saved.term) or []
@@ -168,8 +172,8 @@ def _with_entries(saved: SavedState, entries: Sequence[LogEntry]) -> SavedState:
     membership, index, term = saved.membership, saved.index, saved.term
     for payload, index, term in entries:  # noqa: B007 (the last entry's are returned)
         if payload[:1] == COMMANDS:
-            for command in decode_entry(payload[1:]).commands:
-                saved.machine.apply(command)
+            entry = read_entry(payload[1:], saved.kind.decode_command)
+            saved.kind.apply(saved.machine, entry.commands)
         elif payload[:1] == MEMBERSHIP:
             membership = decode_membership(payload[1:])
     return replace(saved, index=index, term=term, membership=membership)
@@ -224,6 +228,7 @@ def begin_cluster(
     Raises:
         OSError: a file cannot be written or moved. Run the command again.
     """
+    check_machine(saved.kind.name, owner.machine, directory)
     layer, rng = files or RealFiles(), rng or random.SystemRandom()
     identity, number = rng.getrandbits(64) or 1, new_directory_number(rng)
     membership = Membership((), identity).with_members(
@@ -232,11 +237,11 @@ def begin_cluster(
     # Files of an earlier attempt must not be taken for those of this one.
     layer.unlink(directory / NEXT_NAME)
     layer.fsync_dir(directory)
-    store = SnapshotStore(layer, directory, owner.cluster_id, identity)
+    store = SnapshotStore(layer, directory, owner.cluster_id, identity, owner.machine)
     writer = SnapshotWriter(store, saved.index, saved.term)
-    rows = core_snapshot.rows(saved.machine.state)
     try:
-        writer.write(encode_snapshot(chain((membership_row(membership),), rows)))
+        with closing(saved.kind.capture(saved.machine)) as capture:
+            writer.write(encode_snapshot(chain((membership_row(membership),), capture.rows())))
         writer.complete()
     except BaseException:
         writer.abort()  # the node may need the space to start with its old files
@@ -285,7 +290,7 @@ def _replace_files(directory: Path, owner: Owner, files: FileLayer) -> NewCluste
     """Takes steps 2 to 4, or those of them that are left."""
     metadata = MetadataFile(files, directory, NEXT_NAME).read(owner)
     kept = directory / f"{REPLACED_PREFIX}{metadata.identity:016x}"
-    store = SnapshotStore(files, directory, owner.cluster_id, metadata.identity)
+    store = SnapshotStore(files, directory, owner.cluster_id, metadata.identity, owner.machine)
     names = files.listdir(directory)
     if WRITING_NAME in names:  # otherwise the snapshot already has its name
         if FILE_NAME in names:

@@ -12,9 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from rendezvous_raft.core import snapshot as core_snapshot
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.snapshot import SnapshotError
+from rendezvous_raft.replication.machines import AnyKind, Machine
 from rendezvous_raft.replication.raft.log.directory import (
     BASE,
     LOCK_NAME,
@@ -34,8 +32,9 @@ from rendezvous_raft.replication.raft.log.metadata import (
     Metadata,
     MetadataFile,
     Owner,
+    check_machine,
 )
-from rendezvous_raft.replication.raft.log.payloads import MembershipError, membership_in_row
+from rendezvous_raft.replication.raft.log.payloads import membership_in_row
 from rendezvous_raft.replication.raft.log.recovery import Reading, read_log
 from rendezvous_raft.replication.raft.log.segments import (
     LogDirectory,
@@ -122,17 +121,19 @@ def is_in_use(directory: Path, files: FileLayer | None = None) -> bool:
     return False
 
 
-def verify_directory(directory: Path, files: FileLayer | None = None) -> Verdict:
+def verify_directory(directory: Path, kind: AnyKind, files: FileLayer | None = None) -> Verdict:
     """Reads and checks everything in the directory of a member, as a start would. Blocks.
 
     Raises:
         NoDataDirectory: the directory does not contain the files of a node.
+        StorageError: it belongs to another kind of state machine.
     """
-    return _Verification(directory, files or ReadOnlyFiles()).run()
+    return _Verification(directory, kind, files or ReadOnlyFiles()).run()
 
 
 class _Verification:
-    def __init__(self, directory: Path, files: FileLayer) -> None:
+    def __init__(self, directory: Path, kind: AnyKind, files: FileLayer) -> None:
+        self._kind = kind
         self._directory = directory
         self._files = files
         self._names = names_in(directory, files)
@@ -144,6 +145,8 @@ class _Verification:
         metadata = self._metadata()
         self._identity = metadata.identity if metadata else 0
         owner = metadata.owner if metadata else owner_in_log(self._directory, self._files)
+        if owner is not None:
+            check_machine(owner.machine, self._kind.name, self._directory)
         base, revision, snapshots = self._snapshots(owner)
         reading = entries = None
         if owner is not None:
@@ -200,24 +203,25 @@ class _Verification:
                 revision = self._load(one, owner).revision
             except StorageError as error:
                 self._refused(error, one.path, next_step)
-            except (SnapshotError, MembershipError) as error:
+            except ValueError as error:
                 self._refused(SnapshotDamaged(one.path, 0, str(error)), one.path, next_step)
         if newest is None:
             return None, None, 0
         return (newest.index, newest.term), revision, len(found)
 
-    def _load(self, one: SnapshotFile, owner: Owner | None) -> StateMachine:
+    def _load(self, one: SnapshotFile, owner: Owner | None) -> Machine:
         file = self._files.open(one.path)
         try:
             header = read_header(file, one.path)
+            check_machine(header.machine, self._kind.name, one.path)
             check_header(
                 header, one, owner.cluster_id if owner else header.cluster_id, self._identity
             )
             chunks = read_chunks(file, header, one.path)
             rows = (row for chunk in chunks for row in rows_of(chunk, one.path))
             membership_in_row(next(rows, None))
-            machine = core_snapshot.load(rows)
-            check_commands(machine.state.version, one.path)
+            machine: Machine = self._kind.load(rows)
+            check_commands(self._kind, machine, one.path)
             return machine
         finally:
             file.close()
@@ -248,8 +252,10 @@ class _Verification:
                 f" at entry {base[0]} replaced it"
             )
             return base[0] + 1, base[0]
-        if not all(can_be_decoded(payload) for payload, _, _ in entries):
-            for entry in read_entries(log_dir, [one.segment.number for one in reading.scanned]):
+        if not all(can_be_decoded(self._kind, payload) for payload, _, _ in entries):
+            for entry in read_entries(
+                log_dir, self._kind, [one.segment.number for one in reading.scanned]
+            ):
                 if entry.problem is not None and entry.index > base[0]:
                     path = segment_path(log_dir.path, entry.segment)
                     problem = f"{path}: entry {entry.index}: {entry.problem}"

@@ -1,0 +1,87 @@
+"""The metadata store as a state machine of the engines."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+
+from rendezvous_raft.core import snapshot
+from rendezvous_raft.core.commands import EVIDENCE_VERSION, Command
+from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.core.results import Applied
+from rendezvous_raft.replication import codec
+from rendezvous_raft.replication.machines import METADATA_STORE, MachineKind, Row, Summary
+
+
+@dataclass(frozen=True, slots=True)
+class RequestReport:
+    """A request in a snapshot."""
+
+    request_id: str
+    branches: int
+    open_branches: int
+    services: tuple[str, ...]
+    at_ms: int
+
+
+class MetadataStore(MachineKind[StateMachine, Command, Applied]):
+    """Connects `core` and `codec.py` to an engine."""
+
+    name = METADATA_STORE
+    command_version = codec.COMMAND_VERSION
+    # Without a method in between, because these run for every command.
+    encode_command = staticmethod(codec.encode_command)
+    decode_command = staticmethod(codec.command_from)
+
+    def empty(self) -> StateMachine:
+        """Returns a store without requests."""
+        return StateMachine()
+
+    def apply(self, machine: StateMachine, commands: Sequence[Command]) -> list[Applied]:
+        """Applies the commands. The store removes duplicates by command id."""
+        apply = machine.apply
+        return [apply(command) for command in commands]
+
+    def capture(self, machine: StateMachine) -> snapshot.Capture:
+        """Captures the state without copying its requests."""
+        return snapshot.Capture(machine)
+
+    def loading(self) -> snapshot.Loading:
+        """Begins to read a snapshot, and to verify its digest."""
+        return snapshot.Loading()
+
+    def version_in_use(self, machine: StateMachine) -> int:
+        """Returns the version that the last `ActivateVersion` named."""
+        return machine.state.version
+
+    def may_delay(self, machine: StateMachine) -> bool:
+        """Older members cannot say that their callers wait, and would refuse the message."""
+        return machine.state.version >= EVIDENCE_VERSION
+
+    def describe(self, command: Command) -> Mapping[str, object]:
+        """Returns the fields of a command, with its id in hexadecimal."""
+        shown = {field.name: getattr(command, field.name) for field in fields(command)}
+        return {**shown, "command_id": command.command_id.hex()}
+
+    def summarize(self, machine: StateMachine, last_row: Row, *, requests: bool) -> Summary:
+        """Returns the cluster time and the digests, and a `RequestReport` for each request."""
+        state = machine.state
+        return Summary(
+            format_version=snapshot.FORMAT_VERSION,
+            time_ms=state.time_ms,
+            digest=str(last_row[2]),
+            state_digest=snapshot.digest(state),
+            requests=tuple(
+                RequestReport(
+                    request.request_id,
+                    len(request.branches),
+                    len(request.open_branches),
+                    tuple(sorted({str(branch.service) for branch in request.branches})),
+                    request.at_ms,
+                )
+                for request in (state.requests.values() if requests else ())
+            ),
+        )
+
+
+STORE = MetadataStore()
