@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
-from dataclasses import dataclass
 from itertools import islice
 from typing import cast
 
@@ -39,6 +37,7 @@ from rendezvous_raft.core.events import (
     RequestSettled,
     WaitLeaseRenewed,
 )
+from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.model import Branch, GroupKey, Request, State
 from rendezvous_raft.core.results import (
     Applied,
@@ -50,7 +49,6 @@ from rendezvous_raft.core.results import (
     Result,
 )
 from rendezvous_raft.limits import REGIONS_PER_CALL_MAX, NodeLimits
-from rendezvous_raft.membership import MembershipChange
 from rendezvous_raft.node.absence import find_request, find_whole_request
 from rendezvous_raft.node.admission import Admission, become_fresh
 from rendezvous_raft.node.calls import (
@@ -79,17 +77,15 @@ from rendezvous_raft.node.groups import GroupKeeper
 from rendezvous_raft.node.housekeeping import Housekeeping
 from rendezvous_raft.node.leases import LeaseKeeper
 from rendezvous_raft.node.look_ups import LookUps
+from rendezvous_raft.node.member import ClusterMember, NodeStatistics
 from rendezvous_raft.node.names import Names
 from rendezvous_raft.node.overview import Overview
 from rendezvous_raft.node.parked_waits import AwaitedBranches, ParkedWaits
 from rendezvous_raft.node.ports import (
     Clock,
-    ClusterStatus,
     IdSource,
     NodeObserver,
     Replicator,
-    SnapshotInfo,
-    SnapshotPart,
 )
 from rendezvous_raft.node.request_stream import RequestStreams
 from rendezvous_raft.node.subscriptions import Subscriptions
@@ -108,6 +104,8 @@ from rendezvous_raft.types import (
     Zone,
 )
 
+__all__ = ["Node", "NodeStatistics"]
+
 BRANCHES_OF_SHORT_READ_MAX = 100
 """For a request with more branches, a read waits for its turn (`Admission.turn_for_long_read`)."""
 NAMES_COUNTED_MAX = 1_000
@@ -115,31 +113,7 @@ NAMES_COUNTED_MAX = 1_000
 every health check and scrape reads the statistics."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStatistics:
-    """What a node holds at one moment."""
-
-    revision: Revision
-    requests: int
-    state_bytes: int
-    """The estimated memory of the replicated state."""
-    state_bytes_max: int
-    """Registrations fail from this size on."""
-    branches_open: int
-    branches_open_by_region: dict[Region, int]
-    """Global and regionless branches are counted under `""`. At most `NAMES_COUNTED_MAX` names."""
-    waits_in_progress: int
-    subscribers: dict[tuple[Service, Region], int]
-    group_members: dict[GroupKey, int]
-    """Members of each subscription group, on all nodes. At most `NAMES_COUNTED_MAX` groups."""
-    command_version: int
-    """The highest version of commands that may be proposed."""
-    subscription_queue_len_longest: int
-    proposals_in_flight: int
-    draining: bool
-
-
-class Node:
+class Node(ClusterMember[StateMachine, Command, Applied]):
     """One node of the cluster, as its front ends use it.
 
     Deadlines are absolute, in seconds of `clock.monotonic_s()`. Use a node only on the event loop
@@ -158,12 +132,9 @@ class Node:
         observer: NodeObserver,
         early_release: bool = True,
     ) -> None:
-        self.name = name
-        self.region = region
-        self.replicator = replicator
-        self.clock = clock
-        self.ids = ids
-        self.limits = limits
+        super().__init__(
+            name=name, region=region, replicator=replicator, clock=clock, ids=ids, limits=limits
+        )
         self._observer = observer
         self._admission = admission = Admission(limits, observer)
         self._writes = Writes(replicator, clock, admission, observer)
@@ -217,11 +188,6 @@ class Node:
         self._housekeeping_task: asyncio.Task[None] | None = None
         replicator.set_listener(self._on_applied, self._on_state_replaced)
 
-    @property
-    def cluster_identity(self) -> int:
-        """The identity of the cluster to which the revisions of this node belong. 0: not known."""
-        return self.replicator.identity
-
     # Start and shutdown
 
     async def open(self) -> None:
@@ -235,6 +201,7 @@ class Node:
 
     def begin_drain(self) -> None:
         """Refuses new calls and ends parked waits and streams. Proposals in flight continue."""
+        super().begin_drain()
         self._admission.draining = True
         draining = errors.Draining("this node is shutting down; use another node")
         self._waits.fail_all(draining)
@@ -715,45 +682,6 @@ class Node:
                 "the cluster keeps no announced names yet; nothing was changed. It begins a second"
                 " after all members are connected and run this version"
             )
-
-    async def take_snapshot(self) -> SnapshotInfo:
-        """Writes a snapshot of this node now. See `Replicator.take_snapshot`."""
-        return await self.replicator.take_snapshot()
-
-    async def save_snapshot(
-        self, *, local: bool, deadline_s: float
-    ) -> AsyncGenerator[SnapshotPart]:
-        """Yields a backup: a snapshot file with every write that was acknowledged before the call.
-
-        Args:
-            local: return what this node has, which may be older. This works without a leader.
-            deadline_s: until when the leader may confirm how much is committed.
-        """
-        if not local:
-            await self.replicator.read_barrier(deadline_s=deadline_s)
-        async with aclosing(self.replicator.save_snapshot()) as parts:
-            async for part in parts:
-                yield part
-
-    def silent_founders(self) -> tuple[NodeName, ...]:
-        """Returns the members that a new node waits for. See `Replicator.silent_founders`."""
-        return self.replicator.silent_founders()
-
-    async def found_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
-        """Founds a cluster without some members. See `Replicator.found_without`."""
-        await self.replicator.found_without(absent, deadline_s=deadline_s)
-
-    async def transfer_leadership(self, target: NodeName | None, *, deadline_s: float) -> NodeName:
-        """Hands over the leadership, as `Replicator.transfer_leadership` describes."""
-        return await self.replicator.transfer_leadership(target, deadline_s=deadline_s)
-
-    async def change_membership(self, change: MembershipChange, *, deadline_s: float) -> None:
-        """Adds or removes a member of the cluster. See `Replicator.change_membership`."""
-        await self.replicator.change_membership(change, deadline_s=deadline_s)
-
-    def status(self) -> ClusterStatus:
-        """Returns what this node knows about itself and its cluster."""
-        return self.replicator.status()
 
     def statistics(self) -> NodeStatistics:
         """Returns what this node holds at this moment."""

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from importlib import metadata
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.config import Address, NodeConfig
 from rendezvous_raft.core.invariants import check_basic
@@ -59,7 +59,12 @@ if TYPE_CHECKING:
     import grpc.aio
     from structlog.typing import FilteringBoundLogger
 
-    from rendezvous_raft.node.ports import Clock, Replicator
+    from rendezvous_raft.consensus import Clock, Replicator
+    from rendezvous_raft.limits import NodeLimits
+    from rendezvous_raft.node.member import AnyMember
+    from rendezvous_raft.node.ports import IdSource
+    from rendezvous_raft.replication.machines import AnyKind
+    from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
     from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.tls.credentials import Credentials
 
@@ -83,7 +88,7 @@ class BoundPorts:
     grpc_address: Address
     http_listener: socket.socket
     http_address: Address
-    http_credentials: Credentials | None
+    credentials: Credentials | None
     compat: dict[str, tuple[grpc.aio.Server, Address]]
     """The servers for clients of the original Rendezvous, by setting."""
 
@@ -114,6 +119,34 @@ class Metrics:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class MemberParts:
+    """What `build_member` gives to the service on top of the engine."""
+
+    name: NodeName
+    region: Region
+    replicator: Replicator[Any, Any, Any]
+    clock: Clock
+    ids: IdSource
+    limits: NodeLimits
+    metrics: Metrics
+    logger: FilteringBoundLogger
+    credentials: Credentials | None
+    """The certificates for ports of clients; None without TLS."""
+    access: Access
+
+    @property
+    def registry(self) -> MetricsRegistry:
+        """Where the service adds its metrics."""
+        return self.metrics.registry
+
+    @property
+    def common(self) -> dict[str, Any]:
+        """The arguments of `ClusterMember`."""
+        names = ("name", "region", "replicator", "clock", "ids", "limits")
+        return {name: getattr(self, name) for name in names}
+
+
 def product_version() -> str:
     """Returns the version of the installed package."""
     return metadata.version(DISTRIBUTION)
@@ -128,33 +161,73 @@ def _within_memory(config: NodeConfig) -> NodeConfig:
 
 
 async def build_server(config: NodeConfig) -> Server:
-    """Builds a node and binds its ports. Nothing runs before `Server.start`.
+    """Builds a node of the metadata store and binds its ports. Nothing runs before `Server.start`.
 
     Call it on the event loop that will serve.
 
     Raises:
         OSError: a port is in use, or a certificate cannot be used.
     """
+
+    def make(parts: MemberParts) -> Node:
+        return Node(**parts.common, observer=parts.metrics.node, early_release=config.early_release)
+
+    return await build_member(config, STORE, make)
+
+
+async def build_member(
+    config: NodeConfig,
+    kind: AnyKind,
+    make: Callable[[MemberParts], AnyMember],
+    *,
+    snapshot_policy: SnapshotPolicy | None = None,
+) -> Server:
+    """Builds a member for any state machine, like `build_server`.
+
+    Args:
+        config: the settings.
+        kind: the state machine.
+        make: returns the service on top of the engine.
+        snapshot_policy: when the engine takes snapshots, if not as for the metadata store.
+    """
     config = _within_memory(config)
     metrics = Metrics.create(names_max=config.metrics_names_max)
-    clock = SystemClock()
+    clock, logger = SystemClock(), logger_of(config)
     async with AsyncExitStack() as undo:
         ports = await bind_ports(config, undo, metrics.security)
         replicator, engine_idle_s = _create_engine(
-            config, ports, metrics, clock, is_draining=lambda: server.drain.given
+            config,
+            kind,
+            ports,
+            metrics,
+            clock,
+            snapshot_policy=snapshot_policy,
+            is_draining=lambda: server.drain.given,
         )
-        node = Node(
-            name=NodeName(config.name),
-            region=Region(config.effective_region),
-            replicator=replicator,
-            clock=clock,
-            ids=RandomIds(),
-            limits=config.node_limits(),
-            observer=metrics.node,
-            early_release=config.early_release,
+        access = create_access(config, metrics.security, logger)
+        member = make(
+            MemberParts(
+                name=NodeName(config.name),
+                region=Region(config.effective_region),
+                replicator=replicator,
+                clock=clock,
+                ids=RandomIds(),
+                limits=config.node_limits(),
+                metrics=metrics,
+                logger=logger,
+                credentials=ports.credentials,
+                access=access,
+            )
         )
-        server = assemble_server(
-            config, node=node, ports=ports, metrics=metrics, engine_idle_s=engine_idle_s
+        store = member if isinstance(member, Node) else None
+        server = _assemble(
+            config,
+            member,
+            store,
+            ports=ports,
+            metrics=metrics,
+            access=access,
+            engine_idle_s=engine_idle_s,
         )
         undo.pop_all()
     return server
@@ -190,31 +263,34 @@ async def bind_ports(
         grpc_address=grpc_address,
         http_listener=listener,
         http_address=Address(host=config.http_bind.host, port=listener.getsockname()[1]),
-        http_credentials=credentials if config.http_tls else None,
+        credentials=credentials,
         compat=compat,
     )
 
 
 def assemble_server(
+    config: NodeConfig, *, node: Node, ports: BoundPorts, metrics: Metrics
+) -> Server:
+    """Connects a node that its caller has built, and not opened yet, to gRPC and HTTP servers."""
+    access = create_access(config, metrics.security, logger_of(config))
+    return _assemble(
+        config, node, node, ports=ports, metrics=metrics, access=access, engine_idle_s=lambda: 0.0
+    )
+
+
+def _assemble(
     config: NodeConfig,
+    node: AnyMember,
+    store: Node | None,
     *,
-    node: Node,
     ports: BoundPorts,
     metrics: Metrics,
-    engine_idle_s: Callable[[], float] = lambda: 0.0,
+    access: Access,
+    engine_idle_s: Callable[[], float],
 ) -> Server:
-    """Connects a node to its gRPC and HTTP servers.
-
-    Args:
-        config: the settings.
-        node: the node, not opened yet.
-        ports: the bound listeners.
-        metrics: the metrics that the node updates.
-        engine_idle_s: returns the seconds since the engine last ran, for `/livez`.
-    """
+    """Connects a member to its servers. `store` is the same object if it is a metadata store."""
     logger = logger_of(config)
     version = product_version()
-    access = create_access(config, metrics.security, logger)
     drain = DrainSignal()
     disk_failed = asyncio.Event()
     health_timer = HealthTimer(
@@ -222,7 +298,7 @@ def assemble_server(
         status=node.status,
         metrics=metrics.server,
         logger=logger,
-        find_faults=_invariants_of(node) if config.paranoid else None,
+        find_faults=_invariants_of(store) if store is not None and config.paranoid else None,
         disk_failed=disk_failed.set,
         open_requests_expired=lambda: metrics.node.open_requests_expired,
         is_ready=lambda: checks.ready().ok,
@@ -234,9 +310,12 @@ def assemble_server(
         loop_idle_s=health_timer.loop_idle_s,
         engine_idle_s=engine_idle_s,
     )
-    _add_handlers(config, ports, checks, access, node=node, metrics=metrics, drain=drain)
+    _add_handlers(
+        config, ports, checks, access, node=node, store=store, metrics=metrics, drain=drain
+    )
     http = HttpServer(
         node=node,
+        store=store,
         checks=checks,
         config=config,
         version=version,
@@ -244,7 +323,7 @@ def assemble_server(
         node_metrics=metrics.node,
         connection_refused=metrics.server.http_connection_refused,
         access=access,
-        credentials=ports.http_credentials,
+        credentials=ports.credentials if config.http_tls else None,
     )
     return Server(
         node=node,
@@ -271,33 +350,39 @@ def _add_handlers(
     checks: HealthChecks,
     access: Access,
     *,
-    node: Node,
+    node: AnyMember,
+    store: Node | None,
     metrics: Metrics,
     drain: DrainSignal,
 ) -> None:
     """Adds the services to the gRPC servers."""
-    health = HealthService(checks, services=SERVICES, drain=drain)
+    services = (admin_service.DESCRIPTOR.full_name,) if store is None else SERVICES
+    health = HealthService(checks, services=services, drain=drain)
     reporter = FailureReporter(status=node.status, logger=logger_of(config))
     authorizer = Authorizer(access, reporter)
     handlers = RpcHandlers(
         node=node, metrics=metrics.server, reporter=reporter, guard=authorizer.call
     )
-    metadata_rpcs = metadata_service.rpcs(
-        node, reporter=reporter, drain=drain, metrics=metrics.server, authorizer=authorizer
-    )
-    admin_rpcs = admin_service.rpcs(node, checks, version=product_version())
+    admin_rpcs = admin_service.rpcs(node, store, checks, version=product_version())
     ports.grpc_server.add_generic_rpc_handlers(
         (
-            handlers.for_service(metadata_service.DESCRIPTOR, metadata_rpcs),
             handlers.for_service(admin_service.DESCRIPTOR, admin_rpcs),
             health.handler(authorizer.plain),
         )
     )
     if config.reflection:
-        enable_reflection(ports.grpc_server, (*SERVICES, HEALTH_SERVICE), authorizer.plain)
+        enable_reflection(ports.grpc_server, (*services, HEALTH_SERVICE), authorizer.plain)
+    if store is None:
+        return
+    metadata_rpcs = metadata_service.rpcs(
+        store, reporter=reporter, drain=drain, metrics=metrics.server, authorizer=authorizer
+    )
+    ports.grpc_server.add_generic_rpc_handlers(
+        (handlers.for_service(metadata_service.DESCRIPTOR, metadata_rpcs),)
+    )
     guard_compat = partial(authorizer.plain, is_compat=True)
     for setting, (compat_server, _) in ports.compat.items():
-        handler = COMPAT_HANDLERS[setting](handlers, node)
+        handler = COMPAT_HANDLERS[setting](handlers, store)
         compat_server.add_generic_rpc_handlers((handler, health.handler(guard_compat)))
 
 
@@ -319,12 +404,14 @@ def needs_repair(error: Exception) -> bool:
 
 def _create_engine(
     config: NodeConfig,
+    kind: AnyKind,
     ports: BoundPorts,
     metrics: Metrics,
     clock: Clock,
     *,
+    snapshot_policy: SnapshotPolicy | None,
     is_draining: Callable[[], bool],
-) -> tuple[Replicator, Callable[[], float]]:
+) -> tuple[Replicator[Any, Any, Any], Callable[[], float]]:
     """Returns the engine, and a function for the seconds since it last ran."""
     members = _members_of(config, ports)
     if config.data_dir is None:
@@ -332,7 +419,7 @@ def _create_engine(
 
         local = LocalReplicator(
             members[0],
-            machine=STORE,
+            machine=kind,
             limits=config.node_limits(),
             clock=clock,
             cluster_id=config.cluster_id,
@@ -342,6 +429,7 @@ def _create_engine(
     from rendezvous_raft.replication.raft.engine import RaftReplicator  # noqa: PLC0415
     from rendezvous_raft.replication.raft.links.tcp import TcpLinks  # noqa: PLC0415
     from rendezvous_raft.replication.raft.preferred_leader import PreferredLeader  # noqa: PLC0415
+    from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY  # noqa: PLC0415
 
     logger = logger_of(config)
     timers = config.timers.to_timers()
@@ -364,7 +452,7 @@ def _create_engine(
         logger=logger,
     )
     raft = RaftReplicator(
-        machine=STORE,
+        machine=kind,
         self_name=NodeName(config.name),
         members=members,
         cluster_id=config.cluster_id,
@@ -376,6 +464,7 @@ def _create_engine(
         clock=clock,
         observer=metrics.engine,
         make_links=make_links,
+        snapshot_policy=snapshot_policy or DEFAULT_POLICY,
         preference=preference if preference.regions else None,
     )
     return raft, lambda: clock.monotonic_s() - raft.last_turn_s

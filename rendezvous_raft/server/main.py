@@ -32,10 +32,12 @@ from rendezvous_raft.server.build import build_server, logger_of, needs_repair
 from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.server.process.lifecycle import ReadyNotice, Server
+
+    Build = Callable[[NodeConfig], Awaitable[Server]]
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -57,6 +59,7 @@ def run_node(
     *,
     on_ready: Callable[[ReadyNotice], None] | None = None,
     patience_s: float = START_PATIENCE_S,
+    build: Build | None = None,
 ) -> int:
     """Runs a node until SIGTERM or SIGINT, and returns the exit status of the process.
 
@@ -65,6 +68,7 @@ def run_node(
         on_ready: called once the node serves. By default a banner is written to standard output,
             but only when `log_format` is `console`.
         patience_s: how long to try again when something outside the settings prevents the start.
+        build: builds a member with another state machine than the metadata store.
 
     Returns:
         0 after a graceful shutdown, 65 when the files in `data_dir` need repair, 75 when something
@@ -75,11 +79,14 @@ def run_node(
     descriptors.set_limit()
     announce = _banner_for(config) if on_ready is None else on_ready
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_serve(config, announce, patience_s))
+        return runner.run(_serve(config, announce, patience_s, build))
 
 
 async def _serve(
-    config: NodeConfig, announce: Callable[[ReadyNotice], None], patience_s: float
+    config: NodeConfig,
+    announce: Callable[[ReadyNotice], None],
+    patience_s: float,
+    build: Build | None,
 ) -> int:
     logger = logger_of(config)
     if config.overriding_variables:
@@ -87,7 +94,7 @@ async def _serve(
     warn_of_risks(config)
     with StopSignals() as signals:
         try:
-            server = await _start(config, signals, patience_s)
+            server = await _start(config, signals, patience_s, build)
         except OSError as error:
             if not needs_repair(error):
                 logger.error("node_failed_to_start", reason=str(error))  # noqa: TRY400  no bug
@@ -109,7 +116,9 @@ async def _serve(
     return EXIT_OK if graceful else EXIT_FAILED
 
 
-async def _start(config: NodeConfig, signals: StopSignals, patience_s: float) -> Server | None:
+async def _start(
+    config: NodeConfig, signals: StopSignals, patience_s: float, build: Build | None = None
+) -> Server | None:
     """Starts a node, and tries again while something prevents it that may pass.
 
     Returns:
@@ -123,10 +132,11 @@ async def _start(config: NodeConfig, signals: StopSignals, patience_s: float) ->
     names = HostNames(len(config.binds))
     reason = None
     while not signals.first.is_set():
-        keep_collections_short()
+        if build is None:  # other services may leave reference cycles behind
+            keep_collections_short()
         try:
             await _check_addresses(config, names)
-            server = await build_server(config)
+            server = await (build or build_server)(config)
             await server.start()
         except OSError as error:
             if needs_repair(error) or loop.time() >= deadline_s:

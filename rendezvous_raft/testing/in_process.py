@@ -217,7 +217,7 @@ class InProcessNode:
                 node, reporter=reporter, drain=self._drain, service=reporting
             ),
             admin_service.DESCRIPTOR: admin_service.rpcs(
-                node, checks, version=metadata.version("rendezvous-raft")
+                node, node, checks, version=metadata.version("rendezvous-raft")
             ),
         }
         handlers = RpcHandlers(node=node, metrics=_metrics(), reporter=reporter)

@@ -170,6 +170,15 @@ class ScriptedNode:
         self.node_statistics = dataclasses.replace(self.node_statistics, draining=True)
         self._drained.set()
 
+    async def finish_calls(self, timeout_s: float) -> None:
+        pass
+
+    def problems(self) -> dict[str, str | None]:
+        return {}
+
+    def details(self) -> dict[str, object]:
+        return {}
+
     async def close(self) -> None:
         self.steps.append("close")
         if "close" in self.answers:

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
-from rendezvous_raft.errors import DeadlineExceeded
+from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
 from rendezvous_raft.limits import PAGE_SIZE_MAX
 from rendezvous_raft.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.node.calls import Freshness
@@ -25,6 +25,7 @@ from rendezvous_raft.server.api.rpcs import Rpc
 from rendezvous_raft.types import NodeName, Region, Revision, Service, Standing
 
 if TYPE_CHECKING:
+    from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.server.api.health import HealthChecks
     from rendezvous_raft.server.api.rpcs import Call
@@ -40,15 +41,18 @@ UNREAD_S_MAX = 60.0
 version of everything that changes."""
 
 
-def rpcs(node: Node, checks: HealthChecks, *, version: str) -> dict[str, Rpc]:
+def rpcs(
+    node: AnyMember, store: Node | None, checks: HealthChecks, *, version: str
+) -> dict[str, Rpc]:
     """Returns every method of the service by its name in the proto.
 
     Args:
         node: answers the calls.
+        store: the same node if it is a metadata store, else None.
         checks: the health checks of the node, for `GetClusterStatus`.
         version: version of the installed package, for `GetClusterStatus`.
     """
-    service = AdminService(node, checks, version=version)
+    service = AdminService(node, store, checks, version=version)
     call_s = node.limits.call_timeout_ms_max / 1000
     return {
         "GetClusterStatus": Rpc(service.get_cluster_status, call_s),
@@ -67,10 +71,18 @@ def rpcs(node: Node, checks: HealthChecks, *, version: str) -> dict[str, Rpc]:
 class AdminService:
     """The methods that show and change the cluster."""
 
-    def __init__(self, node: Node, checks: HealthChecks, *, version: str) -> None:
+    def __init__(
+        self, node: AnyMember, store: Node | None, checks: HealthChecks, *, version: str
+    ) -> None:
         self._node = node
         self._checks = checks
         self._version = version
+        self._store = store
+
+    def _metadata_store(self) -> Node:
+        if self._store is None:
+            raise InvalidArgument("this cluster is not a metadata store; nothing was changed")
+        return self._store
 
     async def get_cluster_status(
         self, request: pb.GetClusterStatusRequest, call: Call
@@ -170,7 +182,9 @@ class AdminService:
         self, request: pb.ListServicesRequest, call: Call
     ) -> pb.ListServicesResponse:
         """Returns one page of the announced names (N1)."""
-        names = await self._node.list_names(freshness=Freshness(), deadline_s=call.deadline_s)
+        names = await self._metadata_store().list_names(
+            freshness=Freshness(), deadline_s=call.deadline_s
+        )
         rest = [name for name in names if name > (request.after.service, request.after.region)]
         page = [
             pb.AnnouncedName(service=one, region=region) for one, region in rest[:PAGE_SIZE_MAX]
@@ -181,7 +195,7 @@ class AdminService:
         self, request: pb.ForgetServiceRequest, call: Call
     ) -> pb.ForgetServiceResponse:
         """Removes the announcement of a service in one region, or in all (N1.1)."""
-        regions = await self._node.forget_names(
+        regions = await self._metadata_store().forget_names(
             Service(check_given_name(request.service, "service")),
             Region(check_name(request.region, "region")),
             deadline_s=call.deadline_s,

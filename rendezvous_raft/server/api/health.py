@@ -16,7 +16,7 @@ import grpc
 from grpc_health.v1 import health_pb2
 
 if TYPE_CHECKING:
-    from rendezvous_raft.node.node import Node
+    from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.ports import ClusterStatus
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.rpcs import Context, PlainGuard
@@ -66,7 +66,7 @@ class HealthChecks:
     def __init__(
         self,
         *,
-        node: Node,
+        node: AnyMember,
         drain: DrainSignal,
         ready_lag_max: int,
         loop_idle_s: Callable[[], float],
@@ -117,6 +117,10 @@ class HealthChecks:
             CheckResult("halted", status.halted is None, _reason(status.halted)),
             CheckResult("disk", status.read_only is None, _reason(status.read_only)),
             CheckResult("drain", not draining, "shutting down" if draining else "ok"),
+            *(
+                CheckResult(name, why is None, _reason(why))
+                for name, why in self._node.problems().items()
+            ),
         )
         return HealthReport(tuple(check for check in checks if check.name not in exclude))
 

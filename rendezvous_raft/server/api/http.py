@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
 
     from rendezvous_raft.config import NodeConfig
+    from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.observability.metrics import MetricsRegistry, NodeMetrics
     from rendezvous_raft.server.access.control import Access
@@ -126,7 +127,8 @@ class HttpServer:
     def __init__(
         self,
         *,
-        node: Node,
+        node: AnyMember,
+        store: Node | None,
         checks: HealthChecks,
         config: NodeConfig,
         version: str,
@@ -137,6 +139,8 @@ class HttpServer:
         credentials: Credentials | None,
     ) -> None:
         self._node = node
+        self._store = store
+        """The same node if it is a metadata store."""
         self._checks = checks
         self._config = config
         self._version = version
@@ -234,6 +238,11 @@ class HttpServer:
             message = f"{error.message}. {advice}"
             raise errors.Unauthenticated(message, details=error.details) from None
 
+    def _metadata_store(self) -> Node:
+        if self._store is None:
+            raise errors.NotFound("only a metadata store has this page; see /statusz")
+        return self._store
+
     async def index(self, request: web.Request) -> web.Response:
         """Answers with links to the other pages."""
         del request
@@ -242,10 +251,13 @@ class HttpServer:
         links = "".join(
             f'<li><a href="{html.escape(path)}">{html.escape(path)}</a> {html.escape(text)}</li>'
             for path, text in _LINKS.items()
+            if self._store is not None or path != "console/"
         )
+        if self._store is not None:
+            links += "<li>/requests/&lt;id&gt; one request as JSON</li>"
         page = (
             f'<!doctype html><html lang="en"><title>{title}</title><h1>{title}</h1>'
-            f"<ul>{links}<li>/requests/&lt;id&gt; one request as JSON</li></ul></html>\n"
+            f"<ul>{links}</ul></html>\n"
         )
         return web.Response(text=page, content_type="text/html", headers=_HTML_HEADERS)
 
@@ -295,7 +307,9 @@ class HttpServer:
         )
         deadline_s = self._node.clock.monotonic_s() + self._node.limits.call_timeout_ms_max / 1000
         # Indenting the text would take five times as long.
-        return _json(await self._node.describe(query, deadline_s=deadline_s), indent=None)
+        return _json(
+            await self._metadata_store().describe(query, deadline_s=deadline_s), indent=None
+        )
 
     async def console_redirect(self, request: web.Request) -> web.Response:
         """Adds the slash. The location is relative, because a proxy may have added a prefix."""
@@ -304,6 +318,7 @@ class HttpServer:
 
     async def console_file(self, request: web.Request) -> web.Response:
         """Answers with a static file of the console."""
+        self._metadata_store()
         body, content_type = views.read_file(request.path.removeprefix("/console/"))
         return web.Response(body=body, headers={**_CONSOLE_HEADERS, "Content-Type": content_type})
 
@@ -323,7 +338,7 @@ class HttpServer:
             return await self._describe(request.query.get("id", ""), request)
 
     def _console_data(self, *, with_requests: bool) -> bytes:
-        data = views.overview(self._node, with_requests=with_requests) | {
+        data = views.overview(self._metadata_store(), with_requests=with_requests) | {
             "cluster_id": self._config.cluster_id,
             "version": self._version,
             "scheme": "https" if self._config.http_tls else "http",
@@ -385,6 +400,7 @@ class HttpServer:
             "descriptors": descriptors.usage(),
             "limits": {**as_table(), **dataclasses.asdict(self._node.limits)},
             "config": self._config.masked(),
+            **self._node.details(),
         }
 
 

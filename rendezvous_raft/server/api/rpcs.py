@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
-    from rendezvous_raft.node.node import Node
+    from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.ports import IdSource
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import ServerMetrics
@@ -86,7 +86,7 @@ class RpcHandlers:
     def __init__(
         self,
         *,
-        node: Node,
+        node: AnyMember,
         metrics: ServerMetrics,
         reporter: FailureReporter,
         guard: Guard | None = None,

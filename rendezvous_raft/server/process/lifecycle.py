@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import grpc.aio
     from structlog.typing import FilteringBoundLogger
 
-    from rendezvous_raft.node.node import Node
+    from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.health import HealthChecks
@@ -79,7 +79,7 @@ class Server:
         await server.close()
     """
 
-    node: Node
+    node: AnyMember
     """Answers the calls."""
     grpc_servers: tuple[grpc.aio.Server, ...]
     """The server of the native API, then those for clients of the original Rendezvous."""
@@ -171,7 +171,7 @@ class Server:
         try:
             await self._hand_over(min(TRANSFER_S_MAX, grace_s))
             self.node.begin_drain()
-            await self._stop_serving(grace_s)
+            await asyncio.gather(self._stop_serving(grace_s), self.node.finish_calls(grace_s))
         finally:
             await self._stop_all()
             self.logger.info("node_stopped")
