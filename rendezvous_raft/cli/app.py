@@ -116,6 +116,12 @@ COMMANDS = (
         "Show the cluster, change its members or leader, and recover it.",
     ),
     LazyCommand(
+        "shard",
+        "rendezvous_raft.cli.shard:shard",
+        _OPERATE,
+        "List, add, drain and remove shards.",
+    ),
+    LazyCommand(
         "service",
         "rendezvous_raft.cli.service:service",
         _OPERATE,

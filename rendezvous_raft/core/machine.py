@@ -49,10 +49,6 @@ from rendezvous_raft.core.commands import (
     KEYED_ID_BYTES,
     ActivateVersion,
     AdoptPart,
-    CopyShardMap,
-    PutShard,
-    SealShard,
-    SetShardNote,
     AnnounceNames,
     Barrier,
     BeginPast,
@@ -60,6 +56,7 @@ from rendezvous_raft.core.commands import (
     Close,
     CloseBranches,
     Command,
+    CopyShardMap,
     EndWait,
     EvictRequests,
     ExpireRequests,
@@ -69,10 +66,13 @@ from rendezvous_raft.core.commands import (
     LookUpBranches,
     NewBranch,
     Pulse,
+    PutShard,
     RegisterBranches,
     RegisterNumbered,
     RegisterRequest,
     RenewMembers,
+    SealShard,
+    SetShardNote,
 )
 from rendezvous_raft.core.events import (
     BranchClosed,
@@ -88,8 +88,6 @@ from rendezvous_raft.core.events import (
     WaitLeaseRenewed,
 )
 from rendezvous_raft.core.memory import Answer, Page
-from rendezvous_raft.core.shards import Refusal, Retired, Sharding
-from rendezvous_raft.shard_map import HOME, ShardState
 from rendezvous_raft.core.model import (
     Branch,
     GroupMember,
@@ -122,7 +120,9 @@ from rendezvous_raft.core.results import (
     TimeAdvanced,
     VersionActivated,
 )
+from rendezvous_raft.core.shards import Refusal, Retired, Sharding
 from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.shard_map import HOME, ShardState
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,
@@ -131,7 +131,14 @@ from rendezvous_raft.types import (
     Revision,
 )
 
-_REMEMBERED = (RegisterBranches, CloseBranches, RegisterRequest, RegisterNumbered, Pulse, SetShardNote)
+_REMEMBERED = (
+    RegisterBranches,
+    CloseBranches,
+    RegisterRequest,
+    RegisterNumbered,
+    Pulse,
+    SetShardNote,
+)
 """Commands whose results are kept. They must take effect only once, even if the log contains them
 twice. All other commands are idempotent."""
 _REGISTRATIONS = (RegisterBranches, RegisterRequest, RegisterNumbered)
@@ -671,6 +678,10 @@ class StateMachine:
     def _copy_shard_map(self, command: CopyShardMap) -> _Answer:
         state, copy = self.state, command.shard_map
         name = next((one.name for one in copy.shards if one.identity == command.identity), HOME)
+        if state.sharding is not None and state.sharding.sealed_at:
+            name = (
+                state.sharding.name
+            )  # it leaves the map, and then sends callers to the home shard
         if name == HOME or (state.sharding is not None and state.sharding.name != name):
             return _refused(Refusal.OTHER_SHARD)
         if state.sharding is None:

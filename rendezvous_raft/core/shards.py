@@ -91,7 +91,8 @@ def refusal_of_put(sharding: Sharding, new: Shard) -> Refusal | None:
         Refusal.IDENTITY_TAKEN: any(
             one.identity == new.identity and one.name != new.name for one in shards
         ),
-        Refusal.TRANSITION: new.state not in ((ShardState.ACTIVE,) if new.name == HOME else allowed),
+        Refusal.TRANSITION: new.state
+        not in ((ShardState.ACTIVE,) if new.name == HOME else allowed),
         Refusal.PART_FOREIGN: has_parts and old is not None and old.identity != new.identity,
         Refusal.TOO_MANY: old is None and len(shards) >= SHARDS_MAX,
     }

@@ -31,8 +31,8 @@ from rendezvous_raft.core.model import (
 from rendezvous_raft.core.past import Expiry, IdRange, Past
 from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
-from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import (
     BranchKind,
     Region,
@@ -117,7 +117,9 @@ class _Before:
     @classmethod
     def of(cls, request: Request) -> _Before:
         """Returns what a request is now."""
-        return cls(request.last_activity_ms, len(request.branches), request.is_revived, request.doubt)
+        return cls(
+            request.last_activity_ms, len(request.branches), request.is_revived, request.doubt
+        )
 
 
 class _Parts:

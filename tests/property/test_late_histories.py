@@ -36,7 +36,7 @@ def test_the_machine_remembers_what_the_model_does(seed, upgrade_at):
             for name in REQUESTS:
                 assert bool(evidence.doubt_about(state, name)) == model.is_in_doubt(name), lines
             for name in BRANCHES:
-                assert evidence.was_closed(state, name) == model.was_closed(name), lines
+                assert evidence.was_closed(state, "", name) == model.was_closed(name), lines
             if step % 10 == 9:
                 assert list(capture.rows()) == captured, lines
                 captured = list(snapshot.rows(state))

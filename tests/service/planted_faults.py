@@ -99,7 +99,7 @@ def wait_ignores_its_revision(patch: pytest.MonkeyPatch) -> None:
     """Evaluates session waits without waiting for their revision (G3.2)."""
 
     async def become_fresh(
-        replicator: Any, admission: Any, freshness: Any, deadline_s: float
+        replicator: Any, admission: Any, freshness: Any, deadline_s: float, _request_id: str
     ) -> None:
         if freshness.consistency is Consistency.LINEARIZABLE:
             await replicator.read_barrier(deadline_s=deadline_s)
@@ -111,7 +111,7 @@ def linearizable_waits_skip_the_leader(patch: pytest.MonkeyPatch) -> None:
     """Evaluates linearizable waits without asking the leader (G3.3)."""
 
     async def become_fresh(
-        replicator: Any, admission: Any, freshness: Any, deadline_s: float
+        replicator: Any, admission: Any, freshness: Any, deadline_s: float, _request_id: str
     ) -> None:
         await replicator.wait_applied(freshness.min_revision, deadline_s=deadline_s)
 
