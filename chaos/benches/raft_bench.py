@@ -219,6 +219,8 @@ class BenchLinks(Sender):
 class BenchMember:
     """One member with its disk. Like the engine, it carries out what the Raft rules request."""
 
+    command_version = STORE.command_version
+
     def __init__(self, bench: RaftBench, name: str, store: BenchStore) -> None:
         self.name = NodeName(name)
         self.store = store
@@ -266,7 +268,6 @@ class BenchMember:
         self.links = BenchLinks(self._bench, self.name, self.store)
         self.log = Journal(cast("DurableLog", self.store), recovered, self.store.membership)
         self._raft = Raft(
-            command_version=STORE.command_version,
             name=self.name,
             birth=self.store.birth,
             log=self.log,

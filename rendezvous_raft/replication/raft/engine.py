@@ -132,6 +132,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     identity = 0
     """See `Replicator.identity`."""
 
+    _reported_leader: str | None = None
+
     # Parts that exist once the files are open
     _recovered: Recovered
     _store: DurableLog
@@ -191,7 +193,6 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         self._make_links = make_links
         self._snapshot_policy = snapshot_policy
         self._preference = preference
-        self._kind = machine
         self._replica = Replica(machine=machine, origin=self._origin, clock=clock)
         self._commits = GroupCommit(
             self._submit, limits=limits, clock=clock, why_waiting=self._why_proposals_wait
@@ -211,7 +212,6 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         self._is_closing = asyncio.Event()
         self._running = False
         """Whether this node takes part in Raft."""
-        self._reported_leader: str | None = None
         self._sent_to: tuple[int, NodeName] | None = None
         """The term and leader that got the batches in flight, on the open connections."""
         self._leader_lost_at_s = math.inf
@@ -219,6 +219,10 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         self._founding: Founding | None = None
         """Asks for a seat while this directory has none."""
         self._has_seat = asyncio.Event()
+
+    @property
+    def _kind(self) -> MachineKind[MachineT, CommandT, ResultT]:
+        return self._replica.kind
 
     # The port
 
@@ -371,7 +375,6 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             clock=self._clock.monotonic_s,
             rng=self._rng,
             host=self,
-            command_version=self._kind.command_version,
         )
         self._raft.addresses[self._self.name] = self._own_addresses()
         self._snapshots.attach(journal, self._raft, self._reads.applied, self._links.refuse)
@@ -750,6 +753,11 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
                 self._store.amend(identity=committed.identity)
 
     # The host of the rules; see `raft.Host`
+
+    @property
+    def command_version(self) -> int:
+        """The highest version of commands that this node can apply."""
+        return self._kind.command_version
 
     def wake(self) -> None:
         """Schedules a turn at the end of this loop iteration."""

@@ -94,7 +94,7 @@ class Gatekeeper:
             epoch=Epoch(metadata.epoch, self._run),
             seat=seat,
             heard=(known, dict(metadata.heard).get(known, NO_EPOCH)),
-            command_version=raft.own_command_version,
+            command_version=raft.host.command_version,
             state_bytes_max=self._state_bytes_max,
         )
 

@@ -51,6 +51,11 @@ Message = dict[str, Any]
 class Host(Protocol):
     """What the rules need from the engine around them."""
 
+    @property
+    def command_version(self) -> int:
+        """The highest version of commands that this member can apply."""
+        ...
+
     def wake(self) -> None:
         """Schedules a turn, which commits, applies and replicates."""
         ...
@@ -167,7 +172,6 @@ class Raft:
         clock: monotonic seconds.
         rng: randomness for timeouts.
         host: the engine.
-        command_version: the highest version of commands that this member can apply.
     """
 
     candidacy: Mapping[str, int] = MappingProxyType({})
@@ -186,9 +190,7 @@ class Raft:
         clock: Callable[[], float],
         rng: random.Random,
         host: Host,
-        command_version: int,
     ) -> None:
-        self.own_command_version = command_version
         self.name = name
         self.birth = birth
         self.log = log
@@ -486,7 +488,7 @@ class Raft:
         A member that is not connected counts as version 1.
         """
         others = (self._command_versions.get(peer, 1) for peer in self.peers)
-        return min([self.own_command_version, *others])
+        return min([self.host.command_version, *others])
 
     # Membership
 
