@@ -1,0 +1,1 @@
+../rendezvous_raft/bench/log_app.py
