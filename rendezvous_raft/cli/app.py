@@ -95,6 +95,12 @@ COMMANDS = (
         "Run an application whose writes are tracked, and whose reads wait.",
     ),
     LazyCommand(
+        "replicate",
+        "rendezvous_raft.cli.replicate:replicate",
+        _RUN,
+        "Replicate an HTTP service, so that it survives the loss of a machine.",
+    ),
+    LazyCommand(
         "request",
         "rendezvous_raft.cli.request:request",
         _USE,

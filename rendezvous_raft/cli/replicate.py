@@ -1,0 +1,355 @@
+"""`rendezvous replicate`: runs one replica of an HTTP service, or several on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from rendezvous_raft.cli.output import print_json_line
+from rendezvous_raft.cli.server import die_with
+from rendezvous_raft.cli.session import (
+    ExitCode,
+    Session,
+    examples,
+    fail,
+    output_options,
+    session_of,
+)
+from rendezvous_raft.cli.settings import load, print_settings, setting_option, show_config_option
+from rendezvous_raft.membership import MEMBERS_MAX
+
+if TYPE_CHECKING:
+    from rendezvous_raft.replicate.dev import DevReplicas
+    from rendezvous_raft.replicate.settings import ReplicaConfig
+
+WATCH_S = 0.5
+"""How often `--dev` asks its replicas whether they serve."""
+_CHOSEN_BY_DEV = (
+    *("name", "region", "members", "join", "app_address", "app_port"),
+    *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
+)
+_DIRECTORY = click.Path(file_okay=False, path_type=Path)
+_COUNT = click.IntRange(min=0)
+_SECONDS = click.FloatRange(min=0, min_open=True)
+
+EPILOG = examples(
+    "rendezvous replicate --dev 3 -- python app.py",
+    "rendezvous replicate --dev 3 --snapshot-directory -- python app.py",
+    "rendezvous replicate --config replica.toml -- python app.py",
+    "rendezvous replicate --config replica.toml --skip 17",
+    more="docs/replicate.md says what the application must be.",
+)
+
+
+@click.command(context_settings={"allow_interspersed_args": False}, epilog=EPILOG)
+@click.option(
+    "--dev",
+    type=click.IntRange(1, MEMBERS_MAX),
+    metavar="N",
+    help="Run N replicas on this machine until Ctrl-C.",
+)
+@click.option(
+    "--base-port",
+    type=click.IntRange(0, 65_535 - MEMBERS_MAX),
+    default=7680,
+    show_default=True,
+    metavar="PORT",
+    help="With --dev: port of the first replica. The others follow. 0 chooses free ports.",
+)
+@click.option(
+    "--json", "as_json", is_flag=True, help="With --dev: print one line of JSON when all serve."
+)
+@click.option(
+    "-c",
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    envvar="RENDEZVOUS_CONFIG",
+    show_envvar=True,
+    help="Settings file (TOML). Environment variables override it, and flags override both.",
+)
+@setting_option(
+    "--data-dir",
+    type=_DIRECTORY,
+    help="Directory for the log. The application runs in its subdirectory `app`, which is emptied"
+    " at each start.  [default with --dev: a temporary directory]",
+)
+@setting_option(
+    "--listen-address",
+    metavar="HOST:PORT",
+    help="Listen here for the clients of the application.  [default: 127.0.0.1:7680]",
+)
+@setting_option(
+    "--reads",
+    type=click.Choice(["ordered", "linearizable", "local"]),
+    help="How GET, HEAD and OPTIONS reach the application.  [default: ordered]",
+)
+@setting_option(
+    "--snapshot-directory/--no-snapshot-directory",
+    default=None,
+    help="Copy the working directory as a snapshot. It must have the whole state."
+    "  [default: no-snapshot-directory]",
+)
+@setting_option(
+    "--snapshot-command", metavar="SHELL", help="Writes the application's state to standard output."
+)
+@setting_option(
+    "--restore-command", metavar="SHELL", help="Gives the application the state on standard input."
+)
+@setting_option(
+    "--snapshot-every",
+    type=_COUNT,
+    metavar="N",
+    help="Requests between two snapshots.  [default: 10000]",
+)
+@setting_option(
+    "--app-template", type=_DIRECTORY, help="Files that the application has before any request."
+)
+@setting_option(
+    "--app-port",
+    type=_COUNT,
+    metavar="PORT",
+    help="Port of the application, which gets it as PORT.  [default: a free one]",
+)
+@setting_option(
+    "--app-address",
+    metavar="HOST:PORT",
+    help="Address of an application that something else starts, instead of COMMAND.",
+)
+@setting_option(
+    "--app-index-path",
+    metavar="PATH",
+    help="Where the application tells the last Rendezvous-Index that it has executed. It then keeps"
+    " its files, and resumes there.",
+)
+@setting_option(
+    "--app-timeout-s",
+    type=_SECONDS,
+    metavar="SECONDS",
+    help="Time for the application to answer.  [default: 60]",
+)
+@setting_option(
+    "--app-start-timeout-s",
+    type=_SECONDS,
+    metavar="SECONDS",
+    help="Time for the application to listen, and for snapshot commands.  [default: 120]",
+)
+@setting_option(
+    "--body-bytes-max",
+    type=_COUNT,
+    metavar="BYTES",
+    help="Larger bodies of requests get status 413.  [default: 1048576]",
+)
+@setting_option(
+    "--history-bytes-max",
+    type=_COUNT,
+    metavar="BYTES",
+    help="Memory for the requests after the newest snapshot. Beyond it, writes get status 507."
+    "  [default: 268435456]",
+)
+@setting_option(
+    "--idempotency-ttl-s",
+    type=_SECONDS,
+    metavar="SECONDS",
+    help="How long an Idempotency-Key lasts.  [default: 600]",
+)
+@setting_option(
+    "--unchecked-paths",
+    metavar="PATH,…",
+    help="Beginnings of the paths whose answers may differ between replicas.  [default: none]",
+)
+@setting_option(
+    "--name", metavar="NAME", help="Name of this replica, one of `members`.  [default: node-1]"
+)
+@setting_option("--cluster-id", metavar="ID", help="Id of the cluster.  [default: replicate]")
+@setting_option(
+    "--grpc-address",
+    metavar="HOST:PORT",
+    help="Listen here for `rendezvous cluster`.  [default: 127.0.0.1:7600]",
+)
+@setting_option(
+    "--http-address",
+    metavar="HOST:PORT",
+    help="Serve health checks, metrics and status here.  [default: 127.0.0.1:7601]",
+)
+@setting_option("--raft-address", metavar="HOST:PORT", help="Listen here for the other replicas.")
+@setting_option(
+    "--join/--no-join",
+    default=None,
+    help="Join an existing cluster, to which `rendezvous cluster add` adds this replica."
+    "  [default: no-join]",
+)
+@setting_option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    help="Least severe messages to log.  [default: info]",
+)
+@setting_option(
+    "--log-format",
+    type=click.Choice(["json", "console"]),
+    help="Log as JSON lines, or as text for people.  [default: json]",
+)
+@click.option(
+    "--skip",
+    type=click.IntRange(1, 2**63 - 1),
+    metavar="INDEX",
+    help="Make all replicas leave out a request that crashes them, and exit. Give the data"
+    " directory of a running replica.",
+)
+@show_config_option
+@click.option("--die-with-parent", type=int, metavar="PID", hidden=True)
+@output_options
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.pass_context
+def replicate(
+    ctx: click.Context,
+    /,
+    *,
+    command: tuple[str, ...],
+    dev: int | None,
+    base_port: int,
+    as_json: bool,
+    config: Path | None,
+    skip: int | None,
+    show_config: bool,
+    die_with_parent: int | None,
+    **flags: object,
+) -> None:
+    """Replicate an HTTP service, so that it survives the loss of a machine.
+
+    Each replica runs COMMAND, which must listen on the port in the variable PORT. Every replica
+    accepts requests, and all copies execute them in the same order. The application must be
+    deterministic: the same requests must give the same answers.
+    """
+    session = session_of(ctx)
+    if die_with_parent is not None:
+        die_with(die_with_parent)
+    if not dev and (as_json or ctx.get_parameter_source("base_port") != ParameterSource.DEFAULT):
+        raise click.UsageError("--base-port and --json need --dev")
+    if dev and skip:
+        raise click.UsageError("--skip needs the data directory of one replica, and not --dev")
+    from rendezvous_raft.devcluster.directories import temporary_directory  # noqa: PLC0415
+    from rendezvous_raft.replicate.settings import ReplicaConfig  # noqa: PLC0415 - loads slowly
+
+    with ExitStack() as stack:
+        if dev and flags["data_dir"] is None:
+            flags["data_dir"] = stack.enter_context(temporary_directory("rendezvous-replicate-"))
+        settings = load(session, ReplicaConfig.load, config, flags)
+        if show_config:
+            print_settings(session, settings)
+        elif skip:
+            _skip(session, settings, skip)
+        elif bool(command) == bool(settings.app_address):
+            raise click.UsageError("give either the command of the application, or --app-address")
+        elif dev:
+            replicas = _dev_replicas(settings, command, count=dev, base_port=base_port)
+            asyncio.run(_serve(session, replicas, as_json=as_json or session.is_json))
+        else:
+            from rendezvous_raft.replicate.interceptor import run_replica  # noqa: PLC0415
+            from rendezvous_raft.server.main import START_PATIENCE_S  # noqa: PLC0415
+
+            patience_s = START_PATIENCE_S if die_with_parent is None else 0.0
+            ctx.exit(run_replica(settings, command, patience_s=patience_s))
+
+
+def _skip(session: Session, settings: ReplicaConfig, index: int) -> None:
+    from rendezvous_raft.replicate.interceptor import ask_to_skip  # noqa: PLC0415 - loads slowly
+
+    try:
+        problem = ask_to_skip(settings.directory, index)
+    except OSError as error:
+        problem = f"{settings.directory}: {error.strerror}"
+    if problem:
+        raise fail(
+            session,
+            f"cannot skip request {index}: {problem}",
+            next_step="/readyz of a replica names the request at which its application fails",
+            exit_code=ExitCode.FAILED,
+            effect="no replica has confirmed a change",
+        )
+    session.note(f"request {index} is skipped; the replicas continue without it")
+
+
+def _dev_replicas(
+    settings: ReplicaConfig, command: tuple[str, ...], *, count: int, base_port: int
+) -> DevReplicas:
+    from rendezvous_raft.replicate.dev import DevReplicas  # noqa: PLC0415 - loads slowly
+
+    given = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+    if chosen := [name for name in _CHOSEN_BY_DEV if name in given]:
+        raise click.UsageError(f"--dev chooses {', '.join(chosen)} itself")
+    if settings.app_template:
+        given["app_template"] = str(settings.app_template.absolute())
+    return DevReplicas(
+        command, directory=settings.directory, count=count, base_port=base_port, settings=given
+    )
+
+
+async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> None:
+    """Runs the replicas until a signal arrives."""
+    from rendezvous_raft.cli.dev import stop_event  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.devcluster.node_process import NodeFailed  # noqa: PLC0415
+
+    async def run() -> None:
+        async with replicas:
+            _announce(session, replicas, as_json=as_json)
+            await _watch(session, replicas)
+
+    with stop_event() as stop:
+        running, stopping = asyncio.create_task(run()), asyncio.create_task(stop.wait())
+        await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
+        running.cancel()
+        stopping.cancel()
+        await asyncio.wait((running, stopping))
+    try:
+        if not running.cancelled():
+            running.result()
+    except (NodeFailed, OSError) as error:
+        raise fail(
+            session,
+            str(error),
+            next_step="correct that; the command runs in an empty directory, and gets PORT",
+            exit_code=ExitCode.FAILED,
+            effect="everything that was started has been stopped",
+        ) from None
+
+
+def _announce(session: Session, replicas: DevReplicas, *, as_json: bool) -> None:
+    rows = [
+        {"url": one.url, "pid": one.process.pid, "app_dir": str(one.app_dir)}
+        for one in replicas.replicas
+    ]
+    if as_json:
+        print_json_line({"replicas": rows})
+    else:
+        click.echo("\n".join("{url}  pid {pid}  {app_dir}".format_map(row) for row in rows))
+    for one in replicas.replicas:
+        log = one.config_file.with_suffix(".log")
+        session.note(f"{one.process.name}: status at http://{one.http_address}/, log in {log}")
+    endpoints = ",".join(one.grpc_address for one in replicas.replicas)
+    session.note(f"try: rendezvous cluster status --endpoints {endpoints}")
+    session.note("All replicas serve. Press Ctrl-C to stop them.")
+
+
+async def _watch(session: Session, replicas: DevReplicas) -> None:
+    """Says when a replica leaves the service or returns."""
+    from rendezvous_raft.devcluster.node_process import fetch_readiness  # noqa: PLC0415
+    from rendezvous_raft.replicate.dev import failed_checks  # noqa: PLC0415
+
+    said = {one.url: "serves" for one in replicas.replicas}
+    while True:
+        await asyncio.sleep(WATCH_S)
+        for one in replicas.replicas:
+            is_ready, page = await fetch_readiness(one.http_address)
+            text = "serves" if is_ready else f"is out of service: {failed_checks(page)}"
+            if not (one.process.running or "[+]" in page):
+                again = ("rendezvous", "replicate", "-c", str(one.config_file), "--")
+                text = f"has exited. To restart it: {shlex.join((*again, *replicas.command))}"
+            if said[one.url] != text:
+                said[one.url] = text
+                session.note(f"{one.process.name} {text}")

@@ -1,0 +1,216 @@
+"""The local copy of the application: its processes, its port and its working directory."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from rendezvous_raft.config import Address
+from rendezvous_raft.replicate.settings import ReplicaConfig
+
+POLL_S = 0.02
+STOP_S = 5.0
+"""Time between SIGTERM and SIGKILL at a graceful shutdown."""
+CANNOT_START = "the application cannot start"
+"""Begins the messages at which `--dev` gives up."""
+_GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
+"""Kills its process group when its input ends, which it does when the interceptor dies."""
+_SCRIPTS = frozenset(
+    (".py", ".pyz", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".sh", ".jar")
+)
+
+
+class Broken(Exception):
+    """Nobody knows the state of the application. The interceptor recovers it."""
+
+
+class Stuck(Exception):
+    """The replica stays out of service until an operator acts."""
+
+
+def located(command: Sequence[str]) -> list[str]:
+    """Returns a command whose program and scripts are also found from another directory.
+
+    Other files stay relative: the copies must not share them.
+    """
+    return [
+        os.path.abspath(word)  # noqa: PTH100 - keeps the links of virtual environments
+        if (Path(word).suffix in _SCRIPTS or (not place and "/" in word)) and os.path.isfile(word)  # noqa: PTH113 - any text
+        else word
+        for place, word in enumerate(command)
+    ]
+
+
+def reserve_port() -> socket.socket:
+    """Returns a UDP socket on a port that is free for TCP.
+
+    While it is open, no other interceptor chooses that port. Otherwise one could deliver its
+    requests to the application of another.
+    """
+    while True:
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            reservation = socket.socket(type=socket.SOCK_DGRAM)
+            try:
+                reservation.bind(probe.getsockname())
+            except OSError:
+                reservation.close()
+            else:
+                return reservation
+
+
+class Application:
+    """Starts and stops the command, or with `app_address` only waits for the application.
+
+    The command, its children and the snapshot commands share a process group with `_GUARD`.
+    """
+
+    def __init__(self, config: ReplicaConfig, command: Sequence[str]) -> None:
+        self.is_child = config.app_address is None
+        self.address = Address.parse(config.app_address or "127.0.0.1:0")
+        self._config = config
+        self._command = located(command)
+        self._guard: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._reservation: socket.socket | None = None
+
+    @property
+    def pid(self) -> int | None:
+        """The process id of the command, while it runs."""
+        return self._process.pid if self._process else None
+
+    def ending(self) -> str | None:
+        """Returns how the command has ended, or None if it has not."""
+        for process in (self._process, self._guard):
+            if process is not None and (code := process.poll()) is not None:
+                return f"exited with status {code}" if code >= 0 else f"got signal {-code}"
+        return None
+
+    def empty_directory(self, *, with_template: bool) -> None:
+        """Deletes the files of the stopped application. Blocks."""
+        directory = self._config.app_dir
+        if directory.exists():
+            directory.chmod(0o700)
+            for parent, names, _ in os.walk(directory):
+                for inner in (Path(parent, name) for name in names):
+                    if not inner.is_symlink():
+                        inner.chmod(0o700)  # a read-only directory would keep its files
+            shutil.rmtree(directory)
+        if with_template and self._config.app_template:
+            shutil.copytree(self._config.app_template, directory, symlinks=True)
+        directory.mkdir(exist_ok=True)
+        directory.chmod(0o700)
+
+    async def start(self) -> None:
+        """Starts the command, and blocks until it accepts connections. Raises `Broken`."""
+        self._config.app_dir.mkdir(exist_ok=True)
+        self._guard = subprocess.Popen(_GUARD, stdin=subprocess.PIPE, process_group=0)  # noqa: ASYNC220, S603
+        candidates = [self.address]
+        if self.is_child:
+            port = self._config.app_port
+            if not port:
+                self._reservation = reserve_port()
+                port = self._reservation.getsockname()[1]
+            self.address = Address("127.0.0.1", port)
+            candidates = [self.address]
+            if await self.is_listening():
+                raise Broken(f"{CANNOT_START}: another process listens on {self.address}")
+            candidates.append(Address("::1", port))  # where some runtimes put `localhost`
+            try:
+                self._process = self._spawn(self._command, None, None)
+            except OSError as error:
+                raise Broken(f"{CANNOT_START}: {error}") from None
+        timeout_s = self._config.app_start_timeout_s
+        deadline_s = time.monotonic() + timeout_s
+        while time.monotonic() < deadline_s:
+            if ending := self.ending():
+                raise Broken(f"{CANNOT_START}: it {ending} in {self._config.app_dir}")
+            for address in candidates:
+                if await self.is_listening(address):
+                    self.address = address
+                    return
+            await asyncio.sleep(POLL_S)
+        raise Broken(
+            f"{CANNOT_START}: nothing listens on {self.address} after {timeout_s:g} s. It must use"
+            " the variable PORT; see also the settings app_port and app_start_timeout_s"
+        )
+
+    async def is_listening(self, address: Address | None = None) -> bool:
+        """Returns whether a connection is accepted."""
+        address = address or self.address
+        try:
+            async with asyncio.timeout(STOP_S):
+                transport, _ = await asyncio.get_running_loop().create_connection(
+                    asyncio.Protocol, address.host, address.port
+                )
+        except OSError:
+            return False
+        transport.close()
+        return True
+
+    async def run(
+        self, setting: str, *, source: IO[bytes] | None = None, target: IO[bytes] | None = None
+    ) -> None:
+        """Runs the shell command of a setting beside the application. Raises `Broken`."""
+        process = self._spawn(("/bin/sh", "-c", getattr(self._config, setting)), source, target)
+        try:
+            if not await _ended(process, self._config.app_start_timeout_s):
+                raise Broken(f"{setting} did not end within app_start_timeout_s")
+        finally:
+            process.kill()
+            process.wait()
+        if process.returncode:
+            raise Broken(f"{setting} ended with status {process.returncode}")
+
+    async def stop(self, *, grace_s: float = 0.0) -> None:
+        """Ends the whole process group. With a grace period, SIGTERM comes first."""
+        if self._guard is None:
+            return
+        try:
+            if grace_s and self._process:
+                self._signal(self._guard.pid, signal.SIGTERM)
+                await _ended(self._process, grace_s)
+        finally:
+            self._signal(self._guard.pid, signal.SIGKILL)
+            if self._process:
+                self._process.kill()  # it may have left the group
+        if self._process:
+            await _ended(self._process, STOP_S)
+        self._guard.communicate()
+        if self._reservation:
+            self._reservation.close()
+        self._guard = self._process = self._reservation = None
+
+    def _spawn(
+        self, command: Sequence[str], source: IO[bytes] | None, target: IO[bytes] | None
+    ) -> subprocess.Popen[bytes]:
+        directory = self._config.app_dir
+        return subprocess.Popen(  # noqa: S603 - the user's own command
+            command,
+            cwd=directory,
+            env={**os.environ, "PORT": str(self.address.port), "PWD": str(directory)},
+            stdin=source or subprocess.DEVNULL,
+            stdout=target,
+            process_group=self._guard.pid if self._guard else None,
+        )
+
+    @staticmethod
+    def _signal(group: int, number: signal.Signals) -> None:
+        with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
+            os.killpg(group, number)
+
+
+async def _ended(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
+    deadline_s = time.monotonic() + timeout_s
+    while process.poll() is None and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_S)
+    return process.returncode is not None

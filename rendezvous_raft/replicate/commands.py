@@ -1,0 +1,160 @@
+"""The commands in the log of a replicated service, their encoding, and the way into the log."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import secrets
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, get_type_hints
+
+import msgpack
+
+from rendezvous_raft import errors
+from rendezvous_raft.replication.machines import CodecError
+
+if TYPE_CHECKING:
+    from rendezvous_raft.consensus import Replicator
+    from rendezvous_raft.replicate.machine import History
+
+PART_BYTES = 256 * 1024
+"""Half of what the engine allows for one command."""
+TIMEOUT_S = 10.0
+"""How long a command may take to be committed, or a read to be confirmed."""
+
+
+class Order(NamedTuple):
+    """Gives an HTTP request the next index."""
+
+    time_ms: int
+    seed: int
+    key: bytes
+    """Digest of the client's `Idempotency-Key`; empty without one."""
+    fingerprint: bytes
+    """Digest of what must be equal when the key comes again."""
+    key_ttl_ms: int
+    end: bytes
+    """The bytes of the request after those in the parts."""
+
+
+class Part(NamedTuple):
+    """Carries bytes for the `Order` or `Snapshot` with the same number."""
+
+    position: int
+    content: bytes
+
+
+class Snapshot(NamedTuple):
+    """Declares that its parts are the state of the application after a request."""
+
+    after: int
+
+
+class Report(NamedTuple):
+    """Carries the digests of a replica's answers to consecutive requests."""
+
+    first: int
+    digests: bytes
+    voters: str
+    """The names of the voting members, separated by spaces."""
+
+
+class Reset(NamedTuple):
+    """Withdraws the reports of a replica, because its application starts again."""
+
+
+class Skip(NamedTuple):
+    """Removes a request that no majority has answered."""
+
+    request: int
+
+
+Action: TypeAlias = Order | Part | Snapshot | Report | Reset | Skip
+_ACTIONS = (Order, Part, Snapshot, Report, Reset, Skip)
+"""The position is the code of an action in the log."""
+_TYPES = [(int, str, int, int, int, int, *get_type_hints(action).values()) for action in _ACTIONS]
+
+
+class Command(NamedTuple):
+    """An action, with what the machine needs to apply it only once."""
+
+    replica: str
+    run: int
+    """Random id of the process."""
+    number: int
+    floor: int
+    """The process waits for no command with a lower number."""
+    parts: int
+    """How many parts were sent before."""
+    action: Action
+
+
+class Outcome(enum.Enum):
+    """What a command did."""
+
+    DONE = enum.auto()
+    REFUSED = enum.auto()
+    DUPLICATE = enum.auto()
+    """The command was applied before, or its process has given it up."""
+    KEY_REUSED = enum.auto()
+
+
+class Result(NamedTuple):
+    """The outcome of a command, and the index of the request after an `Order`."""
+
+    outcome: Outcome
+    request: int = 0
+
+
+def encode(command: Command) -> bytes:
+    """Returns a command as one msgpack array."""
+    code = _ACTIONS.index(type(command.action))
+    encoded: bytes = msgpack.packb((code, *command[:-1], *command.action))
+    return encoded
+
+
+def decode(plain: object) -> Command:
+    """Returns the command for an unpacked array. Raises `CodecError`."""
+    if isinstance(plain, tuple) and plain and type(plain[0]) is int:
+        code, *fields = plain
+        if 0 <= code < len(_ACTIONS) and tuple(map(type, plain)) == _TYPES[code]:
+            return Command._make((*fields[:5], _ACTIONS[code](*fields[5:])))
+    raise CodecError("not a command of a replicated service that this version knows")
+
+
+class Log:
+    """The replicated history as one process sees it: numbers its commands and proposes them."""
+
+    def __init__(self, replica: str, engine: Replicator[History, Command, Result]) -> None:
+        self.replica = replica
+        self.engine = engine
+        self._run = secrets.randbits(63)
+        self._number = 0
+        self._pending: dict[int, None] = {}
+
+    @property
+    def history(self) -> History:
+        """The local state. The engine may replace the object at any `await`."""
+        return self.engine.state
+
+    async def propose(self, action: Action, parts: Iterable[bytes] = ()) -> Result:
+        """Proposes the parts one by one, then the action. Errors as in `Replicator.propose`."""
+        number = self._number = self._number + 1
+        self._pending[number] = None
+        try:
+            count = 0
+            for content in parts:
+                try:
+                    await self._submit(number, 0, Part(count, content))
+                except errors.OutcomeUnknown as error:
+                    raise errors.Unavailable("an upload to the other replicas failed") from error
+                count += 1  # noqa: SIM113 - also read after an empty loop
+            return await self._submit(number, count, action)
+        finally:
+            del self._pending[number]
+
+    def _submit(self, number: int, parts: int, action: Action) -> asyncio.Future[Result]:
+        floor = next(iter(self._pending))
+        command = Command(self.replica, self._run, number, floor, parts, action)
+        return self.engine.submit(command, deadline_s=time.monotonic() + TIMEOUT_S)

@@ -1,0 +1,177 @@
+"""Runs several replicas of a command on this machine, each as a process with its own directory."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from rendezvous_raft.devcluster.node_process import (
+    POLL_INTERVAL_S,
+    NodeFailed,
+    NodeProcess,
+    fetch_readiness,
+)
+from rendezvous_raft.replicate.application import CANNOT_START, located, reserve_port
+
+HOST = "127.0.0.1"
+START_S_MAX = 3_600.0
+"""Only a bound: a replica gives up on its application after `app_start_timeout_s`."""
+
+
+@dataclass(frozen=True, slots=True)
+class DevReplica:
+    """The addresses, files and interceptor of one replica."""
+
+    url: str
+    grpc_address: str
+    http_address: str
+    config_file: Path
+    data_dir: Path
+    app_dir: Path
+    process: NodeProcess
+
+
+class DevReplicas:
+    """Starts replicas when it is entered, waits until all serve, and stops them at the end.
+
+    An interceptor that exits is not restarted. Entering raises `NodeFailed` or `OSError`.
+
+    Args:
+        command: the application.
+        directory: gets a subdirectory for each replica. Existing ones continue.
+        count: the number of replicas.
+        base_port: the port of the first URL, with the others after it. 0 chooses free ports.
+        settings: further settings of all replicas, as JSON values.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        directory: Path,
+        count: int = 3,
+        base_port: int = 0,
+        settings: Mapping[str, object] | None = None,
+    ) -> None:
+        self.replicas: list[DevReplica] = []
+        self.command = located(command)
+        self._directory = directory.absolute()
+        self._count = count
+        self._base_port = base_port
+        self._settings = dict(settings or {})
+        self._undo = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        async with self._undo:
+            members = [self._member(number) for number in range(self._count)]
+            addresses = [self._listen_address(number) for number in range(self._count)]
+            self._undo.push_async_callback(self._stop)
+            for member, address in zip(members, addresses, strict=True):
+                self.replicas.append(self._prepare(member, address, members))
+                await self.replicas[-1].process.start()
+            await self._wait_until_all_serve()
+            undo = self._undo.pop_all()
+        self._undo = undo
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._undo.aclose()
+
+    def _free_address(self) -> str:
+        while True:
+            port = self._undo.enter_context(reserve_port()).getsockname()[1]
+            if not 0 <= port - self._base_port < self._count:
+                return f"{HOST}:{port}"
+
+    def _listen_address(self, number: int) -> str:
+        if not self._base_port:
+            return self._free_address()
+        port = self._base_port + number
+        try:
+            socket.create_server((HOST, port)).close()
+        except OSError as error:
+            reason = os.strerror(error.errno or 0)
+            raise OSError(f"cannot listen on port {port}: {reason}; change --base-port") from None
+        return f"{HOST}:{port}"
+
+    def _member(self, number: int) -> dict[str, str]:
+        addresses = {f"{kind}_address": self._free_address() for kind in ("raft", "grpc", "http")}
+        return {"name": f"replica-{number + 1}", "region": "local", **addresses}
+
+    def _prepare(
+        self, member: dict[str, str], address: str, members: list[dict[str, str]]
+    ) -> DevReplica:
+        directory = self._directory / member["name"]
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        config_file, data_dir = directory / "replica.toml", directory / "data"
+        settings = {
+            "drain_timeout_s": 2,
+            **self._settings,
+            **member,
+            "data_dir": str(data_dir),
+            "listen_address": address,
+            "members": members,
+        }
+        lines = (f"{name} = {_toml(value)}\n" for name, value in settings.items())
+        config_file.write_text("".join(lines), encoding="utf-8")
+        program = (sys.executable, "-m", "rendezvous_raft", "replicate", "-c", str(config_file))
+        process = NodeProcess(
+            name=member["name"],
+            command=(*program, "--die-with-parent", str(os.getpid()), "--", *self.command),
+            http_address=member["http_address"],
+            log_path=directory / "replica.log",
+        )
+        return DevReplica(
+            url=f"http://{address}",
+            grpc_address=member["grpc_address"],
+            http_address=member["http_address"],
+            config_file=config_file,
+            data_dir=data_dir,
+            app_dir=data_dir / "app",
+            process=process,
+        )
+
+    async def _wait_until_all_serve(self) -> None:
+        deadline_s = time.monotonic() + START_S_MAX
+        waiting = [replica.process for replica in self.replicas]
+        while waiting:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for process in list(waiting):
+                is_ready, checks = await fetch_readiness(process.http_address)
+                is_hopeless = any(word in checks for word in (CANNOT_START, "diverged", "--skip"))
+                if is_ready:
+                    waiting.remove(process)
+                elif is_hopeless or not process.running or time.monotonic() > deadline_s:
+                    why = failed_checks(checks) if process.running else "it has exited"
+                    text = f"{process.name} does not serve: {why}"
+                    raise NodeFailed(text, log_tail=process.log_tail())
+
+    async def _stop(self) -> None:
+        await asyncio.gather(*(replica.process.stop() for replica in self.replicas))
+
+
+def failed_checks(page: str) -> str:
+    """Returns the failed checks of a `/readyz` page in one line, or a text without any as it is."""
+    return (
+        "; ".join(
+            line[3:].replace(" ", ": ", 1) for line in page.splitlines() if line.startswith("[-]")
+        )
+        or page
+    )
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, Mapping):
+        return "{ " + ", ".join(f"{key} = {_toml(inner)}" for key, inner in value.items()) + " }"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_toml, value)) + "]"
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,0 +1,185 @@
+"""One replica: connects engine, delivery and proxy, and shows their state to operators."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import msgpack
+
+from rendezvous_raft import errors
+from rendezvous_raft.consensus import ROWS_AT_ONCE, rest
+from rendezvous_raft.node.member import ClusterMember
+from rendezvous_raft.replicate.application import Application
+from rendezvous_raft.replicate.commands import TIMEOUT_S, Command, Log, Outcome, Result, Skip
+from rendezvous_raft.replicate.delivery import REPORT_S, TICK_S, Delivery
+from rendezvous_raft.replicate.machine import KIND, History
+from rendezvous_raft.replicate.proxy import Proxy
+from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
+from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.server.build import MemberParts, build_member
+from rendezvous_raft.server.main import run_node
+from rendezvous_raft.types import Revision
+
+_POLICY = SnapshotPolicy(log_bytes_max=8 * MIB)
+"""The history has the requests too, so the engine keeps fewer of them in memory."""
+_SKIP, _SKIPPED = "skip-request", "skip-result"
+"""Files in the data directory. Whoever may write there may skip a request."""
+
+
+def run_replica(config: ReplicaConfig, command: Sequence[str], *, patience_s: float) -> int:
+    """Runs a replica until SIGTERM or SIGINT. Returns the exit status, as `run_node` does."""
+    make = partial(Interceptor, config, command)
+    return run_node(
+        config,
+        build=lambda _: build_member(config, KIND, make, snapshot_policy=_POLICY),
+        on_ready=lambda _: None,
+        patience_s=patience_s,
+    )
+
+
+def ask_to_skip(data_dir: Path, index: int) -> str:
+    """Lets the replica that runs in a directory skip a request. Returns "", or why it has not.
+
+    Raises:
+        OSError: the directory cannot be written.
+    """
+    asked, result = data_dir / _SKIP, data_dir / _SKIPPED
+    result.unlink(missing_ok=True)
+    _write_whole(asked, str(index))
+    deadline_s = time.monotonic() + TIMEOUT_S + 2
+    try:
+        while not result.exists() and time.monotonic() < deadline_s:
+            time.sleep(TICK_S)
+        if result.exists():
+            return result.read_text()
+        return f"no replica runs in {data_dir}" if asked.exists() else "the replica did not answer"
+    finally:
+        asked.unlink(missing_ok=True)
+        result.unlink(missing_ok=True)
+
+
+class Interceptor(ClusterMember[History, Command, Result]):
+    """A member of the cluster that stands in front of one copy of the application."""
+
+    def __init__(self, config: ReplicaConfig, command: Sequence[str], parts: MemberParts) -> None:
+        super().__init__(**parts.common)
+        self._config, self._logger = config, parts.logger
+        self._log = log = Log(self.name, self.replicator)
+        self._app = Application(config, command)
+        self._delivery = delivery = Delivery(config, log, self._app, parts.registry, parts.logger)
+        requests = parts.registry.counter(
+            "replicate_requests", "Requests of clients: `answered`, or the error.", ("outcome",)
+        )
+        self._proxy = Proxy(config, log, delivery, lambda outcome: requests.labels(outcome).inc())
+        self._tasks: list[asyncio.Task[None]] = []
+
+        def gauge(name: str, text: str, value: Callable[[], float]) -> None:
+            parts.registry.gauge(f"replicate_{name}", text).set_function(value)
+
+        gauge("serving", "1 if this replica serves clients.", lambda: not delivery.problem)
+        gauge("diverged", "1 if its answers have differed.", lambda: delivery.diverged_at > 0)
+        gauge("disputed", "1 if answers lack a majority.", lambda: log.history.is_disputed)
+        gauge("ordered_index", "Index of the newest request.", lambda: log.history.last)
+        gauge("delivered_index", "Index that the application has.", lambda: delivery.delivered)
+        gauge("snapshot_index", "Index of the snapshot.", lambda: log.history.snapshot_index)
+        gauge("history_bytes", "Requests after the snapshot.", lambda: log.history.size_bytes)
+        gauge("history_bytes_max", "The limit of that.", lambda: config.history_bytes_max)
+
+    async def open(self) -> None:
+        """Starts the engine first: its lock keeps a second process from the application's files."""
+        changed = self._delivery.history_changed
+        self.replicator.set_listener(changed, changed)
+        await super().open()
+        (self._config.directory / _SKIP).unlink(missing_ok=True)
+        await self._proxy.open()
+        self._tasks = [asyncio.create_task(one) for one in (self._delivery.run(), self._attend())]
+
+    def begin_drain(self) -> None:
+        """Refuses new requests."""
+        super().begin_drain()
+        self._proxy.is_draining = True
+
+    async def finish_calls(self, timeout_s: float) -> None:
+        """Lets the requests in progress finish."""
+        await self._proxy.close(timeout_s)
+
+    async def close(self) -> None:
+        """Stops the application, the proxy and the engine."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._proxy.close(0)
+        await super().close()
+
+    def problems(self) -> dict[str, str | None]:
+        """Adds the application to the checks of readiness."""
+        return {"application": self._delivery.problem}
+
+    def details(self) -> dict[str, object]:
+        """Adds the application to `/statusz`."""
+        history = self._log.history
+        application = {
+            "pid": self._app.pid,
+            "address": str(self._app.address),
+            "problem": self._delivery.problem,
+            "ordered_index": history.last,
+            "delivered_index": self._delivery.delivered,
+            "agreed_index": history.agreed,
+            "snapshot_index": history.snapshot_index,
+            "diverged": history.diverged,
+        }
+        return {"application": application}
+
+    async def digest(
+        self, min_revision: Revision, *, deadline_s: float, cluster_identity: int = 0
+    ) -> tuple[Revision, str]:
+        """Returns the revision and the digest of the history."""
+        if cluster_identity not in {0, self.cluster_identity}:
+            raise errors.WrongCluster("the revision belongs to another cluster")
+        await self.replicator.wait_applied(min_revision, deadline_s=deadline_s)
+        revision, digest = self._log.history.revision, hashlib.sha256()
+        with closing(KIND.capture(self._log.history)) as capture:
+            for count, row in enumerate(capture.rows(), 1):
+                digest.update(msgpack.packb(row))
+                if count % ROWS_AT_ONCE == 0:
+                    await rest()
+        return revision, digest.hexdigest()
+
+    async def _attend(self) -> None:
+        """Logs disputes, and serves `ask_to_skip`."""
+        asked, disputed = self._config.directory / _SKIP, 0
+        while True:
+            await asyncio.sleep(REPORT_S)
+            history = self._log.history
+            if history.is_disputed and disputed <= history.agreed:
+                disputed = history.agreed + 1
+                self._logger.warning("answers_diverged", request=disputed, majority="none yet")
+            with suppress(OSError, ValueError):  # nobody has asked
+                index = int(asked.read_text())
+                asked.unlink()
+                _write_whole(asked.with_name(_SKIPPED), await self._skip(index))
+
+    async def _skip(self, index: int) -> str:
+        try:
+            result = await self._log.propose(Skip(index))
+        except errors.RendezvousError as error:
+            return error.message
+        history = self._log.history
+        if result.outcome is Outcome.DONE:
+            self._logger.warning("request_skipped", request=index)
+            return ""
+        if history.agreed >= history.last:
+            return "no request is waiting for an answer"
+        return f"the first request that no majority has answered is {history.agreed + 1}"
+
+
+def _write_whole(path: Path, text: str) -> None:
+    unfinished = path.with_suffix(".tmp")
+    unfinished.write_text(text)
+    unfinished.replace(path)

@@ -1,0 +1,235 @@
+"""The port of the service: takes the requests of clients, and returns the local copy's answers."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from aiohttp import HttpVersion11, web
+from aiohttp.http import HttpProcessingError
+
+from rendezvous_raft import errors
+from rendezvous_raft.config import Address
+from rendezvous_raft.listening import close_server
+from rendezvous_raft.replicate.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
+from rendezvous_raft.replicate.messages import LINE_BYTES_MAX, Answer, Refusal, header_lines
+from rendezvous_raft.server.api.http import listen
+
+if TYPE_CHECKING:
+    from aiohttp.abc import AbstractStreamWriter
+
+    from rendezvous_raft.replicate.delivery import Delivery
+    from rendezvous_raft.replicate.settings import ReplicaConfig
+
+READS = frozenset(("GET", "HEAD", "OPTIONS"))
+REQUESTS_MAX = 4_096
+"""Requests in progress on one replica."""
+KEYS_MAX = 1_000_000
+"""Keys that have not expired. Each takes about 350 bytes."""
+UPLOAD_S_MAX = 60.0
+"""Time for a client to send a body."""
+_NOT_EXECUTED = "The request was not executed"
+
+
+class Proxy:
+    """Serves `listen_address`. `count` gets the outcome of each request."""
+
+    def __init__(
+        self, config: ReplicaConfig, log: Log, delivery: Delivery, count: Callable[[str], None]
+    ) -> None:
+        self.is_draining = False
+        self._config, self._log, self._delivery, self._count = config, log, delivery, count
+        self._in_progress = 0
+        self._listener: asyncio.Server | None = None
+        self._server = web.Server(
+            self._serve,
+            access_log=None,
+            auto_decompress=False,
+            max_line_size=LINE_BYTES_MAX,
+            max_field_size=LINE_BYTES_MAX,
+        )
+
+    async def open(self) -> None:
+        """Listens. Raises `OSError`."""
+        bound = listen(Address.parse(self._config.listen_address), setting="listen_address")
+        loop = asyncio.get_running_loop()
+        self._listener = await loop.create_server(self._server, sock=bound, backlog=REQUESTS_MAX)
+
+    async def close(self, timeout_s: float) -> None:
+        """Stops listening, and gives the requests in progress this much time."""
+        if self._listener is not None:
+            listener, self._listener = self._listener, None
+            await close_server(listener)
+            self._server.pre_shutdown()
+            await self._server.shutdown(max(timeout_s, 0.01))  # 0 would mean no limit
+
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        index = None
+        self._in_progress += 1
+        try:
+            answer, index = await self._answer(request)
+        except Refusal as refusal:
+            answer = refusal.answer
+        except errors.RendezvousError as error:
+            if error.definite:
+                answer = Refusal(503, error.code, f"{error.message}. {_NOT_EXECUTED}").answer
+            else:
+                answer = _unknown("a majority did not confirm the request in time").answer
+        finally:
+            self._in_progress -= 1
+        self._count(answer.error or "answered")
+        stays = request.keep_alive and request.content.is_eof() and not self.is_draining
+        return _Verbatim(answer, index, stays_open=stays)
+
+    async def _answer(self, request: web.BaseRequest) -> tuple[Answer, int]:
+        """Returns the answer, and the index of the state that it comes from."""
+        _check_replicable(request)
+        mode, index_min = self._read_options(request)
+        if self.is_draining or self._in_progress > REQUESTS_MAX:
+            why = "shutting down" if self.is_draining else "overloaded"
+            raise Refusal(503, why.replace(" ", "_"), f"this replica is {why}. {_NOT_EXECUTED}")
+        body = await self._body(request)
+        self._delivery.check_serving()
+        start = f"{request.method} {request.raw_path}".encode(errors="surrogateescape")
+        length = len(body) if "Transfer-Encoding" in request.headers else None
+        headers = header_lines(request.raw_headers, length)
+        message = b"%b HTTP/%d.%d\r\n%b\r\n%b" % (start, *request.version, headers, body)
+        is_full = self._log.history.size_bytes >= self._config.history_bytes_max
+        if request.method in READS and (mode != "ordered" or is_full):
+            return await self._read(message, index_min, is_local=mode == "local")
+        key = fingerprint = b""
+        if given := request.headers.get("Idempotency-Key"):
+            owner = request.headers.get("Authorization", "").encode(errors="surrogateescape")
+            key = _digest(given.encode(errors="surrogateescape"))
+            fingerprint = _digest(b"\n".join((start, owner, body)))
+        return await self._order(message, key, fingerprint, is_full=is_full)
+
+    def _read_options(self, request: web.BaseRequest) -> tuple[str, int]:
+        mode = request.headers.get("Rendezvous-Read", self._config.reads).lower()
+        if mode not in {"ordered", "linearizable", "local"}:
+            raise Refusal(400, "invalid", "Rendezvous-Read must be ordered, linearizable or local")
+        index = request.headers.get("Rendezvous-Index", "0")
+        if not (index.isascii() and index.isdigit() and len(index) <= 19):
+            raise Refusal(400, "invalid", "Rendezvous-Index must be the number from an answer")
+        return mode, int(index)
+
+    async def _body(self, request: web.BaseRequest) -> bytes:
+        limit = self._config.body_bytes_max
+        body = bytearray()
+        size = request.content_length or 0
+        if request.body_exists and size <= limit:
+            expects = request.headers.get("Expect", "").lower() == "100-continue"
+            try:
+                if expects and request.version >= HttpVersion11:
+                    await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                async with asyncio.timeout(UPLOAD_S_MAX):
+                    while len(body) <= limit and (chunk := await request.content.readany()):
+                        body += chunk
+            except TimeoutError:
+                raise Refusal(
+                    408, "slow_body", f"the body came too slowly. {_NOT_EXECUTED}"
+                ) from None
+            except (OSError, HttpProcessingError, web.RequestPayloadError):
+                raise Refusal(400, "invalid", f"the body is incomplete. {_NOT_EXECUTED}") from None
+        if max(size, len(body)) > limit:
+            text = f"the body has more than {limit} bytes (body_bytes_max). {_NOT_EXECUTED}"
+            raise Refusal(413, "body_too_large", text)
+        return bytes(body)
+
+    async def _read(self, message: bytes, index: int, *, is_local: bool) -> tuple[Answer, int]:
+        if not is_local:
+            await self._log.engine.read_barrier(deadline_s=time.monotonic() + TIMEOUT_S)
+            index = self._log.history.last
+        is_ordered = index <= self._log.history.last
+        try:
+            await self._delivery.reached(
+                index, self._config.app_timeout_s if is_ordered else TIMEOUT_S
+            )
+        except TimeoutError:
+            text = f"this replica has reached index {self._delivery.delivered}, and not {index}"
+            raise Refusal(503, "behind", f"{text}. {_NOT_EXECUTED}") from None
+        return await self._delivery.read(message, index)
+
+    async def _order(
+        self, message: bytes, key: bytes, fingerprint: bytes, *, is_full: bool
+    ) -> tuple[Answer, int]:
+        config, keys, now_ms = self._config, self._log.history.keys, time.time_ns() // 1_000_000
+        if key not in keys or keys[key][2] < now_ms:
+            if is_full:
+                advice = "wait for a snapshot" if config.has_snapshots else "turn on snapshots"
+                text = f"the kept requests fill history_bytes_max; raise it, or {advice}"
+                raise Refusal(507, "history_full", f"{text}. {_NOT_EXECUTED}")
+            if key and len(keys) >= KEYS_MAX and next(iter(keys.values()))[2] >= now_ms:
+                text = f"{KEYS_MAX} keys are in use; lower idempotency_ttl_s. {_NOT_EXECUTED}"
+                raise Refusal(503, "too_many_keys", text)
+        *parts, end = (message[at : at + PART_BYTES] for at in range(0, len(message), PART_BYTES))
+        ttl_ms = round(config.idempotency_ttl_s * 1_000)
+        order = Order(now_ms, secrets.randbits(63), key, fingerprint, ttl_ms, end)
+        outcome, index = await self._log.propose(order, parts)
+        if outcome is Outcome.KEY_REUSED:
+            text = "another request has this Idempotency-Key: method, target, body or Authorization"
+            raise Refusal(422, "key_reused", f"{text} differ. {_NOT_EXECUTED}")
+        if outcome is not Outcome.DONE:
+            raise _unknown("this replica missed the place of the request in the order")
+        try:
+            # No `await` may come before this one: only a waiting client gets its answer.
+            answer = await self._delivery.reached(index, 2 * config.app_timeout_s)
+        except TimeoutError:
+            why = self._delivery.problem or "the application is too slow"
+            return _unknown(f"the request has index {index}, but {why}").answer, index
+        text = "the request was executed once, but this replica does not have its answer"
+        return answer or Refusal(502, "answer_lost", text).answer, index
+
+
+class _Verbatim(web.StreamResponse):
+    """Writes an answer with exactly its own headers."""
+
+    def __init__(self, answer: Answer, index: int | None, *, stays_open: bool) -> None:
+        super().__init__(status=answer.status)
+        self._answer, self._index, self._stays_open = answer, index, stays_open
+
+    @property
+    def keep_alive(self) -> bool:
+        return self._stays_open
+
+    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter:
+        status, reason, headers, body, _ = self._answer
+        if self._index is not None:
+            headers += b"Rendezvous-Index: %d\r\n" % self._index
+        if not self._stays_open:
+            headers += b"Connection: close\r\n"
+        elif request.version < HttpVersion11:
+            headers += b"Connection: keep-alive\r\n"
+        body = b"" if request.method == "HEAD" else body
+        await request.writer.write(b"HTTP/1.1 %d %b\r\n%b\r\n%b" % (status, reason, headers, body))
+        return request.writer
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        """Does nothing, because `prepare` has written everything."""
+
+
+def _check_replicable(request: web.BaseRequest) -> None:
+    """Refuses what is not one request with one answer. An offer of HTTP/2 is only ignored."""
+    headers = request.headers
+    if request.method == "CONNECT" or headers.get("Upgrade", "h2c").lower() != "h2c":
+        what = "upgrades, such as WebSockets, and tunnels"
+    elif headers.get("Accept", "").lower() == "text/event-stream":
+        what = "event streams"
+    elif headers.get("Transfer-Encoding", "chunked").lower() != "chunked":
+        what = "transfer encodings other than chunked"
+    else:
+        return
+    raise Refusal(501, "not_replicable", f"{what} cannot be replicated. {_NOT_EXECUTED}")
+
+
+def _digest(content: bytes) -> bytes:
+    return hashlib.blake2b(content, digest_size=16).digest()
+
+
+def _unknown(why: str) -> Refusal:
+    text = f"{why}. It may be executed; repeat it only with the same Idempotency-Key"
+    return Refusal(504, "outcome_unknown", text)
