@@ -92,6 +92,7 @@ PUBLIC = [
     "WaitResult",
     "WaiterDescription",
     "WrongCluster",
+    "WrongShard",
     "bind_context",
     "current_context",
     "use_context",

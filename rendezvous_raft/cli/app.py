@@ -101,6 +101,12 @@ COMMANDS = (
         "Run an application whose writes are tracked, and whose reads wait.",
     ),
     LazyCommand(
+        "replicate",
+        "rendezvous_raft.cli.replicate:replicate",
+        _RUN,
+        "Replicate an HTTP service, so that it survives the loss of a machine.",
+    ),
+    LazyCommand(
         "request",
         "rendezvous_raft.cli.request:request",
         _USE,
@@ -120,6 +126,12 @@ COMMANDS = (
         "rendezvous_raft.cli.cluster:cluster",
         _OPERATE,
         "Show the cluster, change its members or leader, and recover it.",
+    ),
+    LazyCommand(
+        "shard",
+        "rendezvous_raft.cli.shard:shard",
+        _OPERATE,
+        "List, add, drain and remove shards.",
     ),
     LazyCommand(
         "service",

@@ -99,7 +99,9 @@ def doubt_of_caller(
     doubt, past = doubt_about(state, request_id), state.past
     if doubt or past is None or request_id in state.requests:
         return doubt
-    has_written = caller.has_written or any(is_behind_horizon(state, request_id, one) for one in required)
+    has_written = caller.has_written or any(
+        is_behind_horizon(state, request_id, one) for one in required
+    )
     if not has_written or request_id in state.expired_requests:
         return None
     time_ms = time_in(request_id)
@@ -122,7 +124,9 @@ def has_settled(state: State, request_id: RequestId, caller: Caller) -> bool:
     return is_genuine and state.past.forgotten.covers(time_ms)
 
 
-def predates_cluster(state: State, request_id: RequestId, branch_id: BranchId, wall_ms: int) -> bool:
+def predates_cluster(
+    state: State, request_id: RequestId, branch_id: BranchId, wall_ms: int
+) -> bool:
     """Returns whether another cluster may hold the registration of a missing branch (T6)."""
     if state.past is None:
         return False

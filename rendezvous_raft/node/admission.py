@@ -10,10 +10,10 @@ from typing import Any
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.shards import owns, retired_of
-from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import NodeObserver, Replicator
+from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.types import Consistency, identity_text
 
 
@@ -189,7 +189,11 @@ def _interrupt_write(answer: asyncio.Future[Any], reason: str) -> None:
 
 
 async def become_fresh(
-    replicator: Replicator, admission: Admission, freshness: Freshness, deadline_s: float, request_id: str | None = None
+    replicator: Replicator,
+    admission: Admission,
+    freshness: Freshness,
+    deadline_s: float,
+    request_id: str | None = None,
 ) -> None:
     """Blocks until the local replica is as fresh as a read asks for (semantics G3, G4).
 

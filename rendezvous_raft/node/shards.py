@@ -77,16 +77,6 @@ class Shards:
         """Returns the identity under which this node answers for a request. 0: it does not."""
         return identity_for(self._replicator, request_id)
 
-    def attribute(self, error: errors.RendezvousError, request_id: str) -> None:
-        """Says in an error of this node whose revision it has.
-
-        A context keeps the first identity that it sees, so it must never see that of another shard.
-        """
-        identity = self.identity_for(request_id)
-        error.cluster_identity = identity_text(identity)
-        if not identity:
-            error.revision = 0
-
     def refuse_foreign(self, request_id: str) -> None:
         """Raises `WrongShard` unless this node answers for a request."""
         if not owns(self._replicator.state.state.sharding, request_id):
