@@ -93,6 +93,7 @@ if TYPE_CHECKING:
         Unreachable,
         VisibilityUnknown,
         WrongCluster,
+        WrongShard,
     )
     from rendezvous_raft.tls.client_files import ClientTlsFiles
     from rendezvous_raft.types import (
@@ -182,6 +183,7 @@ _MODULES = {
         "Unreachable",
         "VisibilityUnknown",
         "WrongCluster",
+        "WrongShard",
     ),
     "rendezvous_raft.tls.client_files": ("ClientTlsFiles",),
     "rendezvous_raft.types": (
@@ -271,6 +273,7 @@ __all__ = [
     "WaitResult",
     "WaiterDescription",
     "WrongCluster",
+    "WrongShard",
     "bind_context",
     "current_context",
     "use_context",

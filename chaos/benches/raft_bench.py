@@ -42,6 +42,7 @@ from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
 from rendezvous_raft.replication.raft.member_changes import make_due_change
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.raft import Message, Raft
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Standing
 
 NO_MEMBERS = Membership(())
@@ -217,6 +218,8 @@ class BenchLinks(Sender):
 
 class BenchMember:
     """One member with its disk. Like the engine, it carries out what the Raft rules request."""
+
+    command_version = STORE.command_version
 
     def __init__(self, bench: RaftBench, name: str, store: BenchStore) -> None:
         self.name = NodeName(name)
@@ -568,7 +571,7 @@ class RaftBench:
 
     def _open_link(self, one: BenchMember, other: BenchMember) -> None:
         for sender, receiver in ((one, other), (other, one)):
-            receiver.raft.peer_greeted(sender.name, sender.raft.birth)
+            receiver.raft.peer_greeted(sender.name, sender.raft.birth, STORE.command_version)
             sender.raft.peer_connected(receiver.name)
 
     def lose_messages(self, name: str) -> None:
@@ -637,7 +640,7 @@ class RaftBench:
             return  # its construction has not finished; it gets the greetings afterwards
         for other in self.members_near(member.name):
             if member.raft.membership.find(other.name) is None:
-                member.raft.peer_greeted(other.name, other.raft.birth)
+                member.raft.peer_greeted(other.name, other.raft.birth, STORE.command_version)
 
 
 def _founder(name: str) -> MemberConfig:

@@ -1,8 +1,8 @@
 """Cuts the state of a sealed shard into parts for the home shard, and reads such parts.
 
-A part is JSON: `[shard, identity, number, rows]`. The parts depend only on what the seal has frozen,
-so every node of the shard makes the same ones, at any time. The format must not change: a transfer
-can continue on a node of another version.
+A part is JSON: `[shard, identity, number, rows]`. The parts depend only on what the seal froze, so
+every node of the shard makes the same ones, at any time. The format must not change: a transfer can
+continue on a node of another version.
 
 The home shard keeps running between two parts, so the order of the rows matters. A range comes
 before the hashes that it outlives, and the hashes of lost requests after their tombstones.

@@ -186,7 +186,9 @@ class Condition:
             state, self.request_id, self._caller, self.required_branches
         )
         self.missing = [] if doubt else self._find_missing(state)
-        if any(absence.predates_cluster(state, self.request_id, one, wall_ms) for one in self.missing):
+        if any(
+            absence.predates_cluster(state, self.request_id, one, wall_ms) for one in self.missing
+        ):
             doubt = evidence.Doubt.BEFORE_CLUSTER
         if request is not None and queries.gives_way(self.scope):
             self._count_arrivals(state, request)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from rendezvous_raft.core.commands import Close, Scope
     from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, RequestRegistered
-    from rendezvous_raft.errors import InvalidArgument, RendezvousError
+    from rendezvous_raft.errors import RendezvousError
     from rendezvous_raft.node import calls
     from rendezvous_raft.node.node import NodeStatistics
     from rendezvous_raft.node.ports import ClusterStatus
@@ -115,7 +115,7 @@ def branches_closed(
     closes: Sequence[Close],
     closed: BranchesClosed,
     *,
-    faults: Mapping[int, InvalidArgument],
+    faults: Mapping[int, RendezvousError],
     refused: Mapping[int, RendezvousError],
     at: Revision,
 ) -> pb.CloseBranchesResponse:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
-from rendezvous_raft.errors import InvalidArgument, LimitExceeded
+from rendezvous_raft.errors import InvalidArgument, LimitExceeded, RendezvousError, WrongShard
 from rendezvous_raft.limits import (
     BRANCHES_PER_CALL_MAX,
     LOCATOR_BYTES_MAX,
@@ -58,7 +58,7 @@ from rendezvous_raft.types import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from typing import Literal, Protocol
 
     from google.protobuf.duration_pb2 import Duration
@@ -245,8 +245,12 @@ def branch_closing(request: pb.CloseBranchRequest, limits: NodeLimits) -> Branch
 
 
 def branches_closing(
-    request: pb.CloseBranchesRequest, limits: NodeLimits, *, may_delay: bool = False
-) -> tuple[BranchClosing, dict[int, InvalidArgument]]:
+    request: pb.CloseBranchesRequest,
+    limits: NodeLimits,
+    *,
+    may_delay: bool = False,
+    refuse_foreign: Callable[[str], None] = lambda _request_id: None,
+) -> tuple[BranchClosing, dict[int, RendezvousError]]:
     """Converts several closes (W5).
 
     An invalid item does not fail the others, so only a fault of the whole call is raised.
@@ -256,11 +260,13 @@ def branches_closing(
     """
     check_count(len(request.closes), "closes", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
     closes: list[Close] = []
-    faults: dict[int, InvalidArgument] = {}
+    faults: dict[int, RendezvousError] = {}
     for index, spec in enumerate(request.closes[:]):
         try:
+            if spec.request_id:
+                refuse_foreign(spec.request_id)
             closes.append(_close(spec, f"closes[{index}]"))
-        except InvalidArgument as fault:
+        except (InvalidArgument, WrongShard) as fault:
             faults[index] = fault
     patience_s = _await_in_write_s(request, limits)
     return BranchClosing(tuple(closes), patience_s, may_delay=may_delay), faults

@@ -6,6 +6,7 @@ Each method converts the request, calls the node once, and converts the answer.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
@@ -17,7 +18,7 @@ from rendezvous_raft.server.api.authorization import close_as_permitted
 from rendezvous_raft.server.api.execute import ExecuteMethod
 from rendezvous_raft.server.api.registrations import Registrations
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc
-from rendezvous_raft.types import Revision
+from rendezvous_raft.types import BranchId, Revision
 
 if TYPE_CHECKING:
     from rendezvous_raft.errors import RendezvousError
@@ -112,9 +113,25 @@ class MetadataService:
         self._node = node
         self._registrations = Registrations(node)
 
-    def _identified(self, response: AnswerT) -> AnswerT:
-        """Adds the identity of the cluster to which the revision of a response belongs."""
-        response.cluster_identity = self._node.cluster_identity
+    def _identified(self, response: AnswerT, request_id: str | None = None) -> AnswerT:
+        """Adds the identity of the cluster to which the revision of a response belongs.
+
+        For a request of a retired shard, that is the identity of this shard.
+        """
+        node = self._node
+        response.cluster_identity = (
+            node.cluster_identity if request_id is None else node.shards.identity_for(request_id)
+        )
+        return response
+
+    def _identified_by_closes(self, response: AnswerT, closes: Iterable[pb.CloseSpec]) -> AnswerT:
+        """Adds the identity for the requests of closes, unless they have several."""
+        node = self._node
+        if not node.shards.map.version:
+            return self._identified(response)
+        requests = (one.request_id or node.request_of(BranchId(one.branch_id)) for one in closes)
+        identities = {node.shards.identity_for(one) for one in requests if one}
+        response.cluster_identity = identities.pop() if len(identities) == 1 else 0
         return response
 
     async def register_request(
@@ -123,7 +140,7 @@ class MetadataService:
         """Registers a request (W1)."""
         request_id = convert.request_id(request.request_id, call.ids("RegisterRequest"))
         result, at = await self._node.register_request(request_id, deadline_s=call.deadline_s)
-        return self._identified(answers.request_registered(result, at))
+        return self._identified(answers.request_registered(result, at), request_id)
 
     async def register_branch(
         self, request: pb.RegisterBranchRequest, call: Call
@@ -146,18 +163,25 @@ class MetadataService:
     ) -> pb.CloseBranchResponse:
         """Closes a branch in one region or in all (W4)."""
         closing = convert.branch_closing(request, self._node.limits)
+        if request.close.request_id:
+            self._node.shards.refuse_foreign(request.close.request_id)
         result, at, refusals = await close_as_permitted(self._node, closing, call, call.deadline_s)
         error = refusals.get(0) or close_error(closing.closes[0], result.outcomes[0], at)
         if error is not None:
             raise error
-        return self._identified(answers.branch_closed(result.outcomes[0], at))
+        return self._identified_by_closes(
+            answers.branch_closed(result.outcomes[0], at), [request.close]
+        )
 
     async def close_branches(
         self, request: pb.CloseBranchesRequest, call: Call
     ) -> pb.CloseBranchesResponse:
         """Closes several branches. Every item has its own result (W5)."""
         closing, faults = convert.branches_closing(
-            request, self._node.limits, may_delay=call.may_delay
+            request,
+            self._node.limits,
+            may_delay=call.may_delay,
+            refuse_foreign=self._node.shards.refuse_foreign,
         )
         # Without a command, there is no revision that covers the writes before this call.
         at, result = Revision(0), BranchesClosed(())
@@ -169,7 +193,7 @@ class MetadataService:
         response = answers.branches_closed(
             closing.closes, result, faults=faults, refused=refused, at=at
         )
-        return self._identified(response)
+        return self._identified_by_closes(response, request.closes)
 
     async def wait_request(
         self, request: pb.WaitRequestRequest, call: Call
@@ -179,7 +203,7 @@ class MetadataService:
         answer = await self._node.wait(query, deadline_s=call.deadline_s)
         response = answers.wait(answer)
         answers.add_unannounced(response, self._node.names.of_wait(query.request_id, query.scope))
-        return self._identified(response)
+        return self._identified(response, query.request_id)
 
     async def check_request(
         self, request: pb.CheckRequestRequest, call: Call
@@ -192,7 +216,7 @@ class MetadataService:
             freshness=convert.freshness(request),
             deadline_s=call.deadline_s,
         )
-        return self._identified(answers.check(answer))
+        return self._identified(answers.check(answer), request.request_id)
 
     async def check_request_by_regions(
         self, request: pb.CheckRequestByRegionsRequest, call: Call
@@ -204,7 +228,7 @@ class MetadataService:
             freshness=convert.freshness(request),
             deadline_s=call.deadline_s,
         )
-        return self._identified(answers.check_by_regions(answer))
+        return self._identified(answers.check_by_regions(answer), request.request_id)
 
     async def fetch_dependencies(
         self, request: pb.FetchDependenciesRequest, call: Call
@@ -218,7 +242,7 @@ class MetadataService:
             freshness=convert.freshness(request),
             deadline_s=call.deadline_s,
         )
-        return self._identified(answers.dependencies(answer))
+        return self._identified(answers.dependencies(answer), request.request_id)
 
     async def describe_request(
         self, request: pb.DescribeRequestRequest, call: Call
@@ -227,7 +251,7 @@ class MetadataService:
         position = convert.page_position(request.page_token)
         query = replace(convert.description_query(request), position=position)
         answer = await self._node.describe(query, deadline_s=call.deadline_s)
-        return self._identified(answers.description(answer))
+        return self._identified(answers.description(answer), request.request_id)
 
     async def watch_request(self, request: pb.WatchRequestRequest, call: Call) -> None:
         """Sends a description of a request, and a new one whenever it changes (Q1).
@@ -238,11 +262,11 @@ class MetadataService:
         found = self._node.watch(query, deadline_s=call.deadline_s)
         try:
             async for answer in found:
-                description = self._identified(answers.description(answer))
+                description = self._identified(answers.description(answer), request.request_id)
                 response = pb.WatchRequestResponse(
                     description=description, revision=answer.revision
                 )
-                await call.write(self._identified(response))
+                await call.write(self._identified(response, request.request_id))
         finally:
             await found.aclose()
 

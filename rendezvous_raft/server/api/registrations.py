@@ -76,5 +76,5 @@ class Registrations:
         now_ms = node.clock.wall_ms()
         if written_ms and abs(now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
             response.node_time.FromMilliseconds(now_ms)
-        response.cluster_identity = node.cluster_identity
+        response.cluster_identity = node.shards.identity_for(registration.request_id)
         return response

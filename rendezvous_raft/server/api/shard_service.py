@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from contextlib import aclosing
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -30,10 +31,9 @@ VERSION_MAX = 2**47
 """A version is about a time in milliseconds. The log has no room for much larger numbers."""
 
 
-def rpcs(node: Node) -> dict[str, Rpc]:
-    """Returns the methods by their names in the proto."""
-    service = ShardService(node)
-    call_s = node.limits.call_timeout_ms_max / 1000
+def rpcs(store: Callable[[], Node], call_s: float) -> dict[str, Rpc]:
+    """Returns the methods by their names in the proto. `store` returns the node, or raises."""
+    service = ShardService(store)
     return {
         "GetShardMap": Rpc(service.get_shard_map, call_s),
         "DescribeShard": Rpc(service.describe_shard, call_s),
@@ -48,18 +48,21 @@ def rpcs(node: Node) -> dict[str, Rpc]:
 class ShardService:
     """Validates the requests and passes them to `Node.shards`."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._shards = node.shards
+    def __init__(self, store: Callable[[], Node]) -> None:
+        self._store = store
+
+    @property
+    def _node(self) -> Node:
+        return self._store()
 
     async def get_shard_map(
         self, request: pb.GetShardMapRequest, call: Call
     ) -> pb.GetShardMapResponse:
         """Returns this node's map. Never blocks."""
         del request, call
-        shard_map = types_pb2.ShardMap(**self._shards.map.message_fields())
+        shard_map = types_pb2.ShardMap(**self._node.shards.map.message_fields())
         return pb.GetShardMapResponse(
-            shard_map=shard_map, shard=self._shards.name, region=self._node.region
+            shard_map=shard_map, shard=self._node.shards.name, region=self._node.region
         )
 
     async def describe_shard(
@@ -67,7 +70,7 @@ class ShardService:
     ) -> pb.DescribeShardResponse:
         """Returns what this cluster knows as a shard."""
         del request
-        state = await self._shards.read(deadline_s=call.deadline_s)
+        state = await self._node.shards.read(deadline_s=call.deadline_s)
         sharding = state.sharding or Sharding()
         retired = [
             types_pb2.Shard(name=name, state=ShardState.RETIRED.value, identity=one.identity)
@@ -90,7 +93,7 @@ class ShardService:
 
     async def put_shard(self, request: pb.PutShardRequest, call: Call) -> pb.PutShardResponse:
         """Adds a shard to the map, or changes one."""
-        await self._shards.put(
+        await self._node.shards.put(
             _shard(request.shard, "shard"),
             _version(request.expected_version, "expected_version"),
             deadline_s=call.deadline_s,
@@ -103,7 +106,7 @@ class ShardService:
         """Replaces the note."""
         for field, text in (("note", request.note), ("expected", request.expected)):
             check_bytes(text.encode(), field, "", bytes_max=SHARD_NOTE_BYTES_MAX)
-        await self._shards.set_note(request.note, request.expected, deadline_s=call.deadline_s)
+        await self._node.shards.set_note(request.note, request.expected, deadline_s=call.deadline_s)
         return pb.SetShardNoteResponse()
 
     async def copy_shard_map(
@@ -114,7 +117,7 @@ class ShardService:
         check_count(len(sent.shards), "shard_map.shards", count_min=2, count_max=SHARDS_MAX)
         shards = tuple(_shard(one, f"shard_map.shards[{at}]") for at, one in enumerate(sent.shards))
         shard_map = ShardMap(_version(sent.version, "shard_map.version"), shards)
-        await self._shards.copy_map(shard_map, deadline_s=call.deadline_s)
+        await self._node.shards.copy_map(shard_map, deadline_s=call.deadline_s)
         return pb.CopyShardMapResponse()
 
     async def hand_over_shard(self, request: pb.HandOverShardRequest, call: Call) -> None:
@@ -122,14 +125,14 @@ class ShardService:
         call_s = self._node.limits.call_timeout_ms_max / 1000
         deadline_s = min(call.deadline_s, self._node.clock.monotonic_s() + call_s)
         name = _name(request.shard, "shard")
-        parts = self._shards.hand_over(name, request.first_part, deadline_s=deadline_s)
+        parts = self._node.shards.hand_over(name, request.first_part, deadline_s=deadline_s)
         async with aclosing(parts):
             async for part in parts:
                 await call.write(pb.HandOverShardResponse(part=part))
 
     async def adopt_shard(self, request: pb.AdoptShardRequest, call: Call) -> pb.AdoptShardResponse:
         """Takes over one part of a sealed shard."""
-        await self._shards.adopt(request.part, deadline_s=call.deadline_s)
+        await self._node.shards.adopt(request.part, deadline_s=call.deadline_s)
         return pb.AdoptShardResponse()
 
 

@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, Protocol
 
 from rendezvous_raft.limits import RaftTimers
 from rendezvous_raft.membership import MemberConfig, Membership
-from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.links.port import Sender
 from rendezvous_raft.replication.raft.log.files import DiskFull
@@ -51,6 +50,11 @@ Message = dict[str, Any]
 
 class Host(Protocol):
     """What the rules need from the engine around them."""
+
+    @property
+    def command_version(self) -> int:
+        """The highest version of commands that this member can apply."""
+        ...
 
     def wake(self) -> None:
         """Schedules a turn, which commits, applies and replicates."""
@@ -447,9 +451,7 @@ class Raft:
             self.progress[peer].restart(self.log.last_index())
             self._replicate(peer)
 
-    def peer_greeted(
-        self, peer: NodeName, birth: Birth, command_version: int = COMMAND_VERSION
-    ) -> None:
+    def peer_greeted(self, peer: NodeName, birth: Birth, command_version: int = 1) -> None:
         """A peer connected to this node and said which directory it has and which commands."""
         self.directories[peer] = birth
         self._command_versions[peer] = command_version
@@ -486,7 +488,7 @@ class Raft:
         A member that is not connected counts as version 1.
         """
         others = (self._command_versions.get(peer, 1) for peer in self.peers)
-        return min([COMMAND_VERSION, *others])
+        return min([self.host.command_version, *others])
 
     # Membership
 
