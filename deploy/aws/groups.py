@@ -14,7 +14,7 @@ from typing import Any
 from botocore.exceptions import BotoCoreError, ClientError
 
 from deploy.aws import creation
-from deploy.aws.account import RELEASE_TAG, Account, Change, NotReady, Step, exists
+from deploy.aws.account import RELEASE_TAG, Account, Change, NotReady, Step, exists, listed
 from deploy.aws.cluster import Gateways, Machine, Region
 
 TEMPLATE = "launch-template"
@@ -103,7 +103,9 @@ class Group:
         if self._target_percent() != self._percent():
             yield self._title("target tracking"), self._track
         (template,) = self.account.existing(self.region, TEMPLATE)
-        if template["tags"].get(RELEASE_TAG) != self._release()["Value"]:
+        wanted = {"resource-id": template["id"], "key": RELEASE_TAG}
+        releases = [tag["Value"] for tag in listed(self.ec2, "describe_tags", "Tags", wanted)]
+        if releases != [self._release()["Value"]]:
             yield self._title("rolling replacement"), partial(self._refresh, template["id"])
 
     def removals(self, template: str) -> Iterator[Change]:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 
 from rendezvous_raft.client.shard_admin import ShardAdmin, ShardDescription
-from rendezvous_raft.errors import FailedPrecondition, RendezvousError
+from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.observability.logs import get_logger
 from rendezvous_raft.scaling.metrics import ScalerMetrics
 from rendezvous_raft.scaling.policy import Policy, Shards, Step, decide, has_spare
@@ -38,7 +38,7 @@ def step_in(note: str) -> Step | None:
     """Returns the step that a scaler has begun and not finished.
 
     Raises:
-        FailedPrecondition: No scaler of this version has written the note.
+        InvalidArgument: No scaler of this version has written the note.
     """
     try:
         fields = json.loads(note)["step"] if note else None
@@ -46,7 +46,7 @@ def step_in(note: str) -> Step | None:
         if step and step.action not in {"add", "retire"}:
             raise ValueError(step.action)
     except (ValueError, LookupError, TypeError):
-        raise FailedPrecondition(f"this version cannot read the scaler's note {note!r}") from None
+        raise InvalidArgument(f"this version cannot read the scaler's note {note!r}") from None
     return step
 
 

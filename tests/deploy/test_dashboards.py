@@ -27,10 +27,15 @@ EVENTS = {"rendezvous_monitor_resubscribes_total", "rendezvous_limits_exceeded_t
 """Metrics that do not exist before their first event."""
 
 
-def panels() -> dict[str, list[str]]:
-    """Returns the queries of all panels, for the cluster `shop` and all of its nodes."""
+def panels(*, scaling: bool = False) -> dict[str, list[str]]:
+    """Returns the queries of panels, for the cluster `shop` and all of its nodes.
+
+    The dashboard for scaling needs a scaler, so test_autoscaling.py checks it.
+    """
     found: dict[str, list[str]] = {}
     for file in (ROOT / "deploy/grafana/dashboards").glob("*.json"):
+        if (file.stem == "scaling") != scaling:
+            continue
         for panel in json.loads(file.read_text(encoding="utf-8"))["panels"]:
             for target in panel["targets"]:
                 query = target["expr"].replace("$cluster", "shop").replace('="$node"', '=~".+"')

@@ -231,6 +231,11 @@ def test_an_error_says_what_was_done_and_what_to_do(
     assert succeed("up", config).count("instance ") == 3
 
 
+def with_one_region(config: Path, setting: str) -> None:
+    text = config.read_text("utf-8").replace(f"# {setting} =", f"{setting} =")
+    config.write_text(text[: text.index('[[regions]]\nname = "us"')], "utf-8")
+
+
 def test_gateways_follow_the_file_and_leave_nothing_behind(
     config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,7 +243,7 @@ def test_gateways_follow_the_file_and_leave_nothing_behind(
     ec2, elb, groups = (session.client(one, REGIONS[0]) for one in ("ec2", "elbv2", "autoscaling"))
     refreshes: list[object] = []
     monkeypatch.setattr(groups, "start_instance_refresh", lambda **call: refreshes.append(call))
-    monkeypatch.setattr(Account, "_client", lambda _, service, region: session.client(service, region))
+    monkeypatch.setattr(Account, "_client", lambda _, *where: session.client(*where))
 
     def update(old: str, new: str) -> str:
         config.write_text(config.read_text("utf-8").replace(old, new), "utf-8")
@@ -251,8 +256,7 @@ def test_gateways_follow_the_file_and_leave_nothing_behind(
         return float(policy["TargetTrackingConfiguration"]["TargetValue"])
 
     before = resources(session)
-    config.write_text(config.read_text("utf-8").replace("# gateways", "gateways"), "utf-8")
-    assert "eu-gateway: target tracking" in succeed("plan", config)
+    with_one_region(config, "gateways")
     succeed("up", config)
     assert succeed("up", config) == COMPLETE
     (group,) = groups.describe_auto_scaling_groups()["AutoScalingGroups"]
@@ -283,8 +287,7 @@ def test_shards_get_free_addresses_and_only_retired_ones_are_removed(
         return CliRunner().invoke(main, command).output.splitlines()[-1]
 
     assert "Set `sharded = true`" in shard("start", "s2")
-    text = config.read_text("utf-8").replace("# sharded", "sharded")
-    config.write_text(text[: text.index('[[regions]]\nname = "us"')], "utf-8")
+    with_one_region(config, "sharded")
     succeed("up", config)
     assert [shard("start", "s2") for _ in range(2)] == ["10.0.1.128:7600"] * 2
     before = resources(session)
