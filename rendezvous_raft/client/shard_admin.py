@@ -7,7 +7,7 @@ by another process and while the first call is still running.
 from __future__ import annotations
 
 import asyncio
-import time
+import ipaddress
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -27,7 +27,6 @@ from rendezvous_raft.shard_map import HOME, Endpoint, Shard, ShardMap, ShardStat
 POLL_S = 0.2
 COPY_S = 2.0
 """How long to offer a new map to a shard. One that misses it asks the home shard when it must."""
-_NO_HOSTS = ("", "0.0.0.0", "[::]")  # noqa: S104 - a single node may only know where it listens
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,16 +258,16 @@ class ShardAdmin:
     async def _hand_over(self, shard: Shard) -> None:
         """Carries the parts to the home shard. After a failure, it asks where to continue."""
         async with self._connect(self._address_of(shard)) as source:
-            give_up_s, furthest = time.monotonic() + self._timeout_s, 0
+            give_up_s, furthest = _now_s() + self._timeout_s, 0
             while (home := await self.describe()).map.get(shard.name):
                 first_part = home.parts_adopted.get(shard.name, 0)
                 if first_part > furthest:
-                    give_up_s, furthest = time.monotonic() + self._timeout_s, first_part
+                    give_up_s, furthest = _now_s() + self._timeout_s, first_part
                 try:
                     await self._carry(source, shard.name, first_part)
                 except (errors.Unavailable, errors.OutcomeUnknown, TimeoutError) as error:
                     is_stuck = (await self.describe()).parts_adopted.get(shard.name, 0) == furthest
-                    if is_stuck and time.monotonic() > give_up_s:
+                    if is_stuck and _now_s() > give_up_s:
                         raise errors.OutcomeUnknown(
                             f"the hand-over of {shard.name} has stopped: {error or 'no answer'}."
                             " Its requests may be unavailable until you remove it again"
@@ -286,7 +285,7 @@ class ShardAdmin:
                 await home._call(call)  # noqa: SLF001
 
     async def _await_monitors(self, shard: Shard, timeout_s: float) -> None:
-        end_s = time.monotonic() + timeout_s
+        end_s = _now_s() + timeout_s
         async with self._connect(self._home) as home, self._connect(self._address_of(shard)) as new:
             while True:
                 wanted = await home.list_services(timeout=self._timeout_s)
@@ -299,7 +298,7 @@ class ShardAdmin:
                 ]
                 if not missing:
                     return
-                if time.monotonic() >= end_s:
+                if _now_s() >= end_s:
                     raise errors.DeadlineExceeded(
                         f"the shard {shard.name} is joining, because no monitor has subscribed to"
                         f" it for {', '.join(missing[:10])}. Start these monitors, or use"
@@ -353,9 +352,7 @@ class ShardAdmin:
         async with self._connect(address) as client:
             members = (await client.cluster_status(timeout=self._timeout_s)).members
         regions = {
-            one.grpc_address: one.region
-            for one in members
-            if one.grpc_address.rpartition(":")[0] not in _NO_HOSTS
+            one.grpc_address: one.region for one in members if _is_dialable(one.grpc_address)
         }
         given = address.split(",")
         chosen = regions if regions and (members_only or set(given) <= set(regions)) else given
@@ -409,6 +406,19 @@ def _find(shard_map: ShardMap, name: str) -> Shard:
 def _refuse_home(name: str) -> None:
     if name == HOME:
         raise errors.InvalidArgument.for_field("name", "the home shard never drains or retires")
+
+
+def _is_dialable(address: str) -> bool:
+    """Returns False for a node without `members` that only knows where it listens."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return not ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        return bool(host)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _joined(endpoints: str | Sequence[str]) -> str:

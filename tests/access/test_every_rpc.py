@@ -25,16 +25,16 @@ ROLES = {"client", "viewer", "operator", *MONITORS}
 ALLOWED = {
     name: callers | {"operator"}
     for names, callers in {
-        "Check Watch ServerReflectionInfo Execute ListServices": ROLES,
+        "Check Watch ServerReflectionInfo Execute ListServices GetShardMap": ROLES,
         "RegisterRequest RegisterBranch RegisterBranches RegisterBranches2"
         " RegisterBranchesDatastores WaitRequest Wait": {"client"},
         "CloseBranch CloseBranches": {"monitor"},  # of a monitored branch of posts in eu
         "Subscribe SubscribeBranches": {"monitor"},
         "CheckRequest CheckRequestByRegions CheckStatus FetchDependencies DescribeRequest"
         " WatchRequest GetNumPreventedInconsistencies": {"client", "viewer"},
-        "ListRequests GetClusterStatus GetDigest": {"viewer"},
+        "ListRequests GetClusterStatus GetDigest DescribeShard": {"viewer"},
         "TakeSnapshot SaveSnapshot TransferLeadership InitCluster AddMember RemoveMember"
-        " ForgetService": set(),
+        " ForgetService PutShard SetShardNote CopyShardMap HandOverShard AdoptShard": set(),
     }.items()
     for name in names.split()
 }

@@ -12,6 +12,7 @@ from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s, until
 from replicator_contract import IDS
 
 from rendezvous_raft.core.commands import (
+    EVIDENCE_VERSION,
     GROUPS_VERSION,
     ActivateVersion,
     NewBranch,
@@ -116,7 +117,7 @@ async def test_the_leader_activates_what_every_member_says_it_knows(cluster: Raf
     async with pulsing_nodes(cluster):
         for engine in cluster.engines.values():
             await until(
-                lambda engine=engine: engine.state.state.version == COMMAND_VERSION, "it is active"
+                lambda engine=engine: engine.state.state.version == EVIDENCE_VERSION, "it is active"
             )
 
 

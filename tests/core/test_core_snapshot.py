@@ -16,7 +16,7 @@ from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answer
 from rendezvous_raft.core.model import Branch, State
-from rendezvous_raft.core.results import Nothing, RequestRegistered
+from rendezvous_raft.core.results import RequestRegistered, VersionActivated
 from rendezvous_raft.core.snapshot import Capture, Digest, Row, SnapshotError, digest, load, rows
 from rendezvous_raft.limits import StateLimits
 from rendezvous_raft.types import BranchId, CommandId, LeaseId, Region, RequestId
@@ -324,8 +324,8 @@ def replayed(log: Log, count: int) -> StateMachine:
 
 def test_an_answer_that_is_never_remembered_cannot_be_written(log: Log) -> None:
     answers = log.machine.state.answers
-    answers.add(Answer(1, CommandId(b"c"), Nothing()))
-    with pytest.raises(TypeError, match="Nothing is never remembered"):
+    answers.add(Answer(1, CommandId(b"c"), VersionActivated(1)))
+    with pytest.raises(TypeError, match="VersionActivated is never remembered"):
         digest(log.machine.state)
     answers.entries.pop()
     answers.add(Answer(1, CommandId(b"c"), RequestRegistered(RequestId("r"), created=True)))

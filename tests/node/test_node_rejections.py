@@ -7,6 +7,7 @@ from node_bench import close
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.results import CloseOutcome, Reason, Rejected
+from rendezvous_raft.core.shards import Refusal
 from rendezvous_raft.node.rejections import close_error, rejection_error
 from rendezvous_raft.types import Revision
 
@@ -29,7 +30,21 @@ OF_OUTCOMES = {
 }
 
 
-@pytest.mark.parametrize("reason", Reason)
+OF_SHARDS = {
+    Rejected(Reason.WRONG_SHARD): errors.WrongShard,
+    Rejected(Reason.SHARDS_CHANGED, "expected"): errors.AlreadyExists,
+    **{Rejected(Reason.SHARDS_REFUSED, one.value): errors.InvalidArgument for one in Refusal},
+}
+
+
+def test_every_rejection_of_a_shard_is_a_definite_error():
+    for rejected, kind in OF_SHARDS.items():
+        error = rejection_error(rejected, REVISION)
+        assert (type(error), error.definite) == (kind, True)
+    assert {*OF_REASONS, *(one.reason for one in OF_SHARDS)} == set(Reason)
+
+
+@pytest.mark.parametrize("reason", OF_REASONS)
 def test_every_rejection_is_a_definite_error_that_names_its_cause(reason: Reason) -> None:
     # semantics: G6
     kind, details = OF_REASONS[reason]

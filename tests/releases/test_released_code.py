@@ -21,7 +21,7 @@ from versions import (
 )
 
 from rendezvous_raft import Client, Status
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.core.commands import EVIDENCE_VERSION
 from scripts.check_releases import RELEASES, MissingRelease, check_out, describe, unaccepted
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -101,7 +101,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
             restart(second, CURRENT)
             assert command_versions(nodes) == {old_commands}
             restart(third, CURRENT)
-            until(lambda: command_versions(nodes) == {COMMAND_VERSION}, "the activation")
+            until(lambda: command_versions(nodes) == {EVIDENCE_VERSION}, "the activation")
             progress()
 
         # A wait ends before its close is committed, so the last closes may be in flight.

@@ -9,7 +9,7 @@ import pytest
 from versions import CURRENT, HERE, Node, leaves, until
 
 from rendezvous_raft import Client, RequestExpired
-from rendezvous_raft.replication.codec import COMMAND_VERSION
+from rendezvous_raft.core.commands import EVIDENCE_VERSION
 from scripts.check_releases import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -35,7 +35,7 @@ def check_contents(release, node):
     # The first run converts the state to today's format, and the second one reads that.
     with node.run(CURRENT), Client(node.grpc) as client:
         node.wait_until_ready()
-        until(lambda: node.status()["commands"]["version"] == COMMAND_VERSION, "the activation")
+        until(lambda: node.status()["commands"]["version"] == EVIDENCE_VERSION, "the activation")
         client.take_snapshot()
     with node.run(CURRENT), Client(node.grpc, region="us") as client:
         node.wait_until_ready()

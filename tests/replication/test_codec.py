@@ -19,6 +19,7 @@ from rendezvous_raft.replication.codec import (
 )
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.machines import CodecError
+from rendezvous_raft.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.types import BranchKind, CommandId
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
@@ -47,6 +48,14 @@ branches = st.builds(
     locator=st.binary(max_size=8),
 )
 closes = st.builds(c.Close, branch_id=texts, region=texts, all_regions=st.booleans())
+identities = st.integers(0, 2**64 - 1)
+shards = st.builds(
+    Shard,
+    texts,
+    st.sampled_from(ShardState),
+    identities,
+    st.tuples(st.builds(Endpoint, texts, texts)),
+)
 COMMANDS = {
     c.RegisterRequest: st.builds(c.RegisterRequest, ids, texts, counts),
     c.RegisterBranches: st.builds(
@@ -72,6 +81,13 @@ COMMANDS = {
     ),
     c.AnnounceNames: st.builds(c.AnnounceNames, ids, st.lists(st.tuples(texts, texts)).map(tuple)),
     c.ForgetNames: st.builds(c.ForgetNames, ids, texts, texts),
+    c.PutShard: st.builds(c.PutShard, ids, counts, shards, identities, counts),
+    c.SetShardNote: st.builds(c.SetShardNote, ids, texts, texts),
+    c.CopyShardMap: st.builds(
+        c.CopyShardMap, ids, st.builds(ShardMap, counts, st.tuples(shards)), identities
+    ),
+    c.SealShard: st.builds(c.SealShard, ids, texts),
+    c.AdoptPart: st.builds(c.AdoptPart, ids, st.binary(max_size=8), identities, counts),
     c.Pulse: st.builds(c.Pulse, ids, st.integers(0, 86_400_000)),
     c.ExpireRequests: st.builds(c.ExpireRequests, ids, counts, counts, counts, text_tuples, counts),
     c.ActivateVersion: st.builds(c.ActivateVersion, ids, st.integers(0, COMMAND_VERSION)),
@@ -159,7 +175,7 @@ def test_an_entry_that_is_cut_off_is_found(carried: list[c.Command], data: st.Da
         (msgpack.packb([1, b"o"]), "not an entry"),
         (msgpack.packb(7), "not an entry"),
         (msgpack.packb([1, b"o", 1]) + b"\x93\x01", "cut off"),
-        (msgpack.packb([1, b"o", 1]) + msgpack.packb([4, "barrier", b"c"]), "unknown command v4"),
+        (msgpack.packb([1, b"o", 1]) + msgpack.packb([5, "barrier", b"c"]), "unknown command v5"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([[], "barrier", b"c"]), "unknown command v"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([2, "barrier", b"c"]), "unknown kind"),
         (
@@ -171,7 +187,7 @@ def test_an_entry_that_is_cut_off_is_found(carried: list[c.Command], data: st.Da
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "barrier", "c"]), "unknown kind"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "pulse", b"c", 1, 2]), "fields"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "pulse", b"c", True]), "fields"),
-        (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "activate", b"c", 4]), "not supported"),
+        (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "activate", b"c", 5]), "not supported"),
     ],
 )
 def test_an_unknown_entry_says_what_is_unknown(encoded: bytes, reason: str) -> None:

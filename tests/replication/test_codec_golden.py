@@ -18,6 +18,7 @@ from rendezvous_raft.replication.codec import (
     encode_command,
 )
 from rendezvous_raft.replication.entries import Entry
+from rendezvous_raft.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,
@@ -113,7 +114,16 @@ COMMANDS_OF_3 = {
     "forget-names": c.ForgetNames(ID, "shop", ""),
     "activate": c.ActivateVersion(ID, 3),
 }
-ALL = {1: COMMANDS, 2: COMMANDS_OF_2, 3: COMMANDS_OF_3}
+SHARD = Shard("s2", ShardState.JOINING, 2**64 - 1, (Endpoint("10.0.0.1:7600", "eu"),))
+COMMANDS_OF_4 = {
+    "put-shard": c.PutShard(ID, 7, SHARD, 1, 1_700_000_000_000),
+    "shard-note": c.SetShardNote(ID, "", "{}"),
+    "shard-map": c.CopyShardMap(ID, ShardMap(8, (SHARD,)), 2**64 - 1),
+    "seal": c.SealShard(ID, "s2"),
+    "adopt": c.AdoptPart(ID, b'["s2",1,0,[["end",9,0]]]', 1, 1_700_000_000_000),
+    "activate": c.ActivateVersion(ID, 4),
+}
+ALL = {1: COMMANDS, 2: COMMANDS_OF_2, 3: COMMANDS_OF_3, 4: COMMANDS_OF_4}
 CASES = [(version, name) for version, commands in ALL.items() for name in commands]
 
 
@@ -153,6 +163,8 @@ def test_an_entry_may_have_commands_of_several_versions() -> None:
     assert decode_entry(golden(2)["entry"]) == entry
     entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_3["announce"]))
     assert decode_entry(golden(3)["entry"]) == entry
+    entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_4["seal"]))
+    assert decode_entry(golden(4)["entry"]) == entry
 
 
 def test_what_version_1_knows_is_written_as_version_1() -> None:

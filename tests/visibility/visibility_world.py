@@ -26,6 +26,7 @@ from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.local import LocalReplicator
+from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
@@ -125,7 +126,9 @@ class World:
         await self.node.close()
 
     async def _start_node(self, version, machine):
-        self.engine = Engine(MemberConfig("n1", "us", ""), limits=LIMITS, clock=self.clock)
+        self.engine = Engine(
+            MemberConfig("n1", "us", ""), machine=STORE, limits=LIMITS, clock=self.clock
+        )
         self.engine.version = version
         if machine:
             self.engine._replica.replace(machine)
@@ -140,7 +143,7 @@ class World:
         )
         self.reporter = FailureReporter(status=self.node.status, logger=None)
         self.rpcs = metadata_service.rpcs(self.node, reporter=self.reporter, drain=DrainSignal())
-        self.rpcs |= admin_service.rpcs(self.node, None, version="")
+        self.rpcs |= admin_service.rpcs(self.node, self.node, None, version="")
         await self.node.open()
 
     @property

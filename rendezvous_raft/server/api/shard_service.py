@@ -114,7 +114,7 @@ class ShardService:
     ) -> pb.CopyShardMapResponse:
         """Stores a copy of the map."""
         sent = request.shard_map
-        check_count(len(sent.shards), "shard_map.shards", count_min=2, count_max=SHARDS_MAX)
+        check_count(len(sent.shards), "shard_map.shards", count_min=1, count_max=SHARDS_MAX)
         shards = tuple(_shard(one, f"shard_map.shards[{at}]") for at, one in enumerate(sent.shards))
         shard_map = ShardMap(_version(sent.version, "shard_map.version"), shards)
         await self._node.shards.copy_map(shard_map, deadline_s=call.deadline_s)
