@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -30,7 +30,10 @@ from rendezvous_raft.client._pipeline import Pipeline, timer
 from rendezvous_raft.errors import Unavailable
 
 if TYPE_CHECKING:
+    from rendezvous_raft.client._shards import Router
     from rendezvous_raft.tls.client_files import WatchedFiles
+
+Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
 
 STREAM_S_MAX = 3_600.0
 """Longest life of a subscription or watch, so that no stream is without a deadline."""
@@ -113,11 +116,12 @@ class Connection:
         return cast("grpc.UnaryUnaryMultiCallable[Message, AnswerT]", stub)
 
     def open_stream(
-        self, method: Method[AnswerT, ResultT], request: Message
+        self, method: Method[AnswerT, ResultT], request: Message, metadata: Metadata
     ) -> StreamCall[AnswerT]:
         """Opens a subscription or watch."""
         open_call = self.channel.unary_stream(method.path, _serialize, method.answer.FromString)
-        return cast("StreamCall[AnswerT]", open_call(request, timeout=STREAM_S_MAX))
+        call = open_call(request, timeout=STREAM_S_MAX, metadata=metadata or None)
+        return cast("StreamCall[AnswerT]", call)
 
     @contextmanager
     def while_current(self, stream: StreamCall[Message]) -> Generator[None]:
@@ -152,8 +156,14 @@ class Connections:
     """The connections of one process. Thread-safe."""
 
     def __init__(
-        self, open_channel: Callable[[str], grpc.Channel], files: WatchedFiles | None = None
+        self,
+        open_channel: Callable[[str], grpc.Channel],
+        files: WatchedFiles | None = None,
+        metadata: Metadata = (),
+        router: Router | None = None,
     ) -> None:
+        self.metadata = metadata
+        self.router = router
         self._open_channel = open_channel
         self._files = files
         self.reloaded_at = -math.inf
@@ -323,7 +333,8 @@ class _Link:
             open_call = self._connection.channel.stream_stream(
                 EXECUTE_PATH, _serialize, pb.ExecuteResponse.FromString
             )
-            return cast("StreamCall[pb.ExecuteResponse]", open_call(batches, timeout=timeout_s))
+            call = open_call(batches, timeout=timeout_s, metadata=self._connections.metadata)
+            return cast("StreamCall[pb.ExecuteResponse]", call)
         except BaseException:
             self.execute_ended()
             raise
@@ -334,6 +345,10 @@ class _Link:
     def answered(self, delay_s: float) -> None:
         self._connection.answered()
         self._connections.node_delay_s = delay_s
+
+    def shards_reported(self, message: bytes) -> None:
+        if (router := self._connections.router) is not None:
+            router.reported(self._key[0], message)
 
     def timed_out(self, started_at: float) -> None:
         if self._connection.is_dead(started_at):

@@ -27,11 +27,18 @@ from google.protobuf.message import Message
 
 from rendezvous_raft.client import background
 from rendezvous_raft.client._calls import SAVE_SNAPSHOT, AnswerT, Call, Method, ResultT
-from rendezvous_raft.client._connections import STREAM_S_MAX, Connection, Connections, not_sent
+from rendezvous_raft.client._connections import (
+    STREAM_S_MAX,
+    Connection,
+    Connections,
+    Metadata,
+    not_sent,
+)
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
 from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
 from rendezvous_raft.client._pipeline import Item, Pipeline
 from rendezvous_raft.client._policy import Attempt, CallKind
+from rendezvous_raft.client._shards import MAP_KEY, Router
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -100,6 +107,10 @@ class Transport:
     """What both transports have in common."""
 
     _files: WatchedFiles | None = None
+    metadata: Metadata = ()
+    """What a relay adds to each gRPC call. Set it before the first one."""
+    router: Router | None = None
+    """Receives the maps that nodes send. Set it before the first call."""
 
     def __init__(
         self, credentials: grpc.ChannelCredentials | ClientTlsFiles | None, *, pipeline: bool
@@ -125,7 +136,7 @@ class Transport:
         pid = os.getpid()
         connections = self._by_process.get(pid)
         if connections is None:
-            new = Connections(self._open_channel, self._files)
+            new = Connections(self._open_channel, self._files, self.metadata, self.router)
             connections = self._by_process.setdefault(pid, new)
             weakref.finalize(self, connections.abandon, pid).atexit = False
             if self.closed:
@@ -167,11 +178,18 @@ class Transport:
             self._raise_if_closed()
             raise
 
+    def _note_shards(self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: object) -> None:
+        """Gives the router the map that has come with the answer to a unary write."""
+        if call.method.is_write and self.router is not None:
+            found = dict(cast("FailedCall", ended).trailing_metadata() or ()).get(MAP_KEY, b"")
+            if isinstance(found, bytes):
+                self.router.reported(attempt.endpoint, found)
+
     def _open_stream(
         self, connection: Connection, method: Method[AnswerT, ResultT], request: Message
     ) -> StreamCall[AnswerT]:
         try:
-            return connection.open_stream(method, request)
+            return connection.open_stream(method, request, self.metadata)
         except ValueError:
             self._raise_if_closed()
             raise
@@ -247,7 +265,10 @@ class AsyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
-            return await result_of(stub.future(call.request, timeout=timeout_s))
+            sent = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
+            response = await result_of(sent)
+        self._note_shards(call, attempt, sent)
+        return response
 
     async def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message
@@ -306,7 +327,9 @@ class SyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
-            return stub(call.request, timeout=timeout_s)
+            response, ended = stub.with_call(call.request, timeout=timeout_s)
+        self._note_shards(call, attempt, ended)
+        return response
 
     def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message

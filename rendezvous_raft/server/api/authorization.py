@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from rendezvous_raft.server.api.rpcs import Behaviour, Call, Context, Method, Rpc
     from rendezvous_raft.types import Revision
 
+CALLER_KEY = "rendezvous-caller-bin"
+"""Metadata of a forwarded call: the certificate of its caller. Empty: the caller has none."""
+
 
 class Authorizer:
     """Applies the rules of `access/rules.py` to methods."""
@@ -84,6 +87,14 @@ class Authorizer:
             steps = replace(steps, begin=begin)
         return replace(rpc, method=self._admitted(rpc.method, rule, action), steps=steps)
 
+    def certificate_of(self, context: Context) -> bytes:
+        """Returns the certificate of a caller, also of one behind a gateway. Empty: it has none."""
+        certificate, named = peer_certificate(context), _named_caller(context)
+        if named is None:
+            return certificate
+        identity = self._access.caller(certificate or None).identity
+        return named if identity is not None and identity.may_forward else certificate
+
     def plain(
         self, behaviour: Behaviour, service: str, name: str, *, is_compat: bool = False
     ) -> Behaviour:
@@ -124,8 +135,23 @@ class Authorizer:
 
 
 def _identify(access: Access, context: Context, action: str, *, is_compat: bool) -> Permit:
-    certificate = next(iter(context.auth_context().get("x509_pem_cert", ())), None)
-    return Permit(access, access.caller(certificate, is_compat=is_compat), context.peer(), action)
+    caller = access.caller(peer_certificate(context) or None, is_compat=is_compat)
+    peer = context.peer()
+    if (named := _named_caller(context)) is not None:
+        caller = access.caller_behind(caller, named, action=action, peer=peer)
+    return Permit(access, caller, peer, action)
+
+
+def _named_caller(context: Context) -> bytes | None:
+    for key, value in context.invocation_metadata() or ():
+        if key == CALLER_KEY and isinstance(value, bytes):
+            return value
+    return None
+
+
+def peer_certificate(context: Context) -> bytes:
+    """Returns the certificate that TLS has verified. Empty: there is none."""
+    return next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
 
 
 def _permit_of(call: Call) -> Permit:

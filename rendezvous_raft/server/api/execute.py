@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
+    from rendezvous_raft._proto.rendezvous.v1.types_pb2 import ShardMap
     from rendezvous_raft.errors import Unauthenticated
-    from rendezvous_raft.node.node import Node
+    from rendezvous_raft.limits import NodeLimits
+    from rendezvous_raft.node.ports import Clock
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import CallCounters, ServerMetrics
     from rendezvous_raft.server.api.drain import DrainSignal
@@ -85,32 +87,51 @@ class ExecuteMethod:
 
     Args:
         rpcs: the methods that an item can name, by their names in the proto.
-        node: has the limits and the clock, and delays writes.
+        limits: those of the node.
+        clock: measures the deadlines.
+        hurry: ends the delay of writes.
+        delay_s: returns that delay.
         reporter: explains failed items.
         drain: ends the streams when the node shuts down.
         metrics: counts each item that ends like a call of its method.
+        shard_map: returns the map for the clients. None: there are no shards.
+        routed: the methods for the items that `is_own` rejects while there are shards.
+        is_own: returns whether `rpcs` can serve a request.
     """
 
     def __init__(
         self,
         rpcs: dict[str, Rpc],
         *,
-        node: Node,
+        limits: NodeLimits,
+        clock: Clock,
+        hurry: Callable[[], None],
+        delay_s: Callable[[], float],
         reporter: FailureReporter,
         drain: DrainSignal,
         metrics: ServerMetrics | None = None,
+        shard_map: Callable[[], ShardMap | None] = lambda: None,
+        routed: dict[str, Rpc] | None = None,
+        is_own: Callable[[Any], bool] = lambda _request: True,
     ) -> None:
-        self.node = node
+        self.limits = limits
+        self.clock = clock
+        self.hurry = hurry
+        self.delay_s = delay_s
+        self.shard_map = shard_map
+        self.is_own = is_own
         self.reporter = reporter
         self.drain = drain
         self.orphans: set[asyncio.Future[Any]] = set()
         """Writes that nobody waited for, and whose stream has ended."""
         self.operations: dict[str | None, _Operation] = {}
+        self.routed: dict[str, _Operation] = {}
         service = pb.DESCRIPTOR.services_by_name["MetadataService"].full_name
         for field in pb.ExecuteItem.DESCRIPTOR.oneofs_by_name["operation"].fields:
             if (name := field.name.title().replace("_", "")) in rpcs:
                 counters = metrics.call_counters(service=service, method=name) if metrics else None
                 self.operations[field.name] = _Operation(field.name, rpcs[name], counters)
+                self.routed[field.name] = _Operation(field.name, (routed or rpcs)[name], counters)
 
     async def execute(self, batches: AsyncIterator[pb.ExecuteRequest], call: Call) -> None:
         """Serves one stream until its client finishes or goes away, or the node drains.
@@ -130,7 +151,7 @@ class ExecuteStream:
     def __init__(self, method: ExecuteMethod, call: Call) -> None:
         self._method = method
         self._call = call
-        self._weight_max = method.node.limits.execute_items_in_flight_max
+        self._weight_max = method.limits.execute_items_in_flight_max
         self._running: dict[_Item, None] = {}
         self._by_sequence: dict[int, _Item] = {}
         """The running items. A client that uses a number twice can only cancel the later item."""
@@ -144,6 +165,8 @@ class ExecuteStream:
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._invalid: Unauthenticated | None = None
+        self._map_version = 0
+        """Of the map that the client has got."""
 
     async def run(self, batches: AsyncIterator[pb.ExecuteRequest]) -> None:
         """Serves the stream. `ExecuteMethod.execute` describes how it ends."""
@@ -197,7 +220,6 @@ class ExecuteStream:
         await asyncio.gather(*cancelled, return_exceptions=True)
 
     async def _read(self, batches: AsyncIterator[pb.ExecuteRequest]) -> None:
-        node = self._method.node
         async for batch in batches:
             if batch is MALFORMED:
                 raise InvalidArgument("a batch cannot be parsed")
@@ -208,13 +230,14 @@ class ExecuteStream:
             for sequence in batch.cancelled:
                 self._cancel(sequence)
             if batch.hurry:
-                node.urgency.hurry()
+                self._method.hurry()
             timeout_s, refusal = 0.0, None
             try:
                 timeout_s = duration_s(batch.timeout, "timeout") or math.inf
             except InvalidArgument as fault:
                 refusal = self._method.reporter.for_client(fault, method="Execute")
-            now_s = node.clock.monotonic_s()
+            now_s = self._method.clock.monotonic_s()
+            is_sharded = self._method.shard_map() is not None
             for item in batch.items:
                 while self._weight >= self._weight_max:
                     self._room.clear()
@@ -223,6 +246,8 @@ class ExecuteStream:
                     self._refuse(item.sequence, refusal)
                     continue
                 operation = self._method.operations.get(item.WhichOneof("operation"))
+                if is_sharded and operation is not None:
+                    operation = self._routed(operation, item)
                 if self._has_new_task and operation is not None and operation.rpc.steps:
                     self._has_new_task = False
                     await asyncio.sleep(0)  # writes are proposed in the order of their items
@@ -230,6 +255,10 @@ class ExecuteStream:
             # Waits that end at once must count before the next batch begins more of them.
             self._has_new_task = False
             await asyncio.sleep(0)
+
+    def _routed(self, operation: _Operation, item: pb.ExecuteItem) -> _Operation:
+        is_own = self._method.is_own(getattr(item, operation.kind))
+        return operation if is_own else self._method.routed[operation.kind]
 
     def _begin(
         self, message: pb.ExecuteItem, operation: _Operation | None, now_s: float, timeout_s: float
@@ -348,7 +377,11 @@ class ExecuteStream:
     async def _send_finished(self) -> None:
         finished, self._finished = self._finished, []
         for results in finished:
-            results.response.delay_ms = round(self._method.node.replicator.delay_s * 1000)
+            results.response.delay_ms = round(self._method.delay_s() * 1000)
+            shard_map = self._method.shard_map()
+            if shard_map is not None and shard_map.version != self._map_version:
+                self._map_version = shard_map.version
+                results.response.shard_map.CopyFrom(shard_map)
             await self._call.write(results.response)
             self._weight -= results.weight
             self._room.set()

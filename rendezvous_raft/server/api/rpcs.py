@@ -13,7 +13,7 @@ import hashlib
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -29,8 +29,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
-    from rendezvous_raft.node.member import AnyMember
-    from rendezvous_raft.node.ports import IdSource
+    from rendezvous_raft.node.ports import Clock, IdSource
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import ServerMetrics
     from rendezvous_raft.server.access.permits import Permit
@@ -80,13 +79,27 @@ Guard: TypeAlias = Callable[[Rpc, str, str, Callable[[Method], Method] | None], 
 """`Authorizer.call`."""
 
 
+class Host(Protocol):
+    """A node or a gateway."""
+
+    @property
+    def clock(self) -> Clock:
+        """Measures the deadlines."""
+        ...
+
+    @property
+    def ids(self) -> IdSource:
+        """Issues the ids that clients leave empty."""
+        ...
+
+
 class RpcHandlers:
     """Makes the gRPC handlers of services."""
 
     def __init__(
         self,
         *,
-        node: AnyMember,
+        node: Host,
         metrics: ServerMetrics,
         reporter: FailureReporter,
         guard: Guard | None = None,
@@ -217,7 +230,7 @@ def check_size(message: Message, *, room_bytes: int = 0) -> None:
 class Call:
     """One call, as a service method sees it."""
 
-    __slots__ = ("_ids", "_sequence", "context", "deadline_s", "may_delay", "permit")
+    __slots__ = ("_sequence", "context", "deadline_s", "id_source", "may_delay", "permit")
 
     def __init__(
         self,
@@ -230,7 +243,7 @@ class Call:
         self.context = context
         self.permit = permit
         """Who calls. None while the node has no access control."""
-        self._ids = ids
+        self.id_source = ids
         self._sequence = sequence
         self.deadline_s = deadline_s
         """Absolute, in seconds of the node's monotonic clock."""
@@ -243,12 +256,12 @@ class Call:
         The sequence becomes part of the ids that are derived from an idempotency key, so that two
         writes of one stream never get the same ids.
         """
-        return Call(self.context, deadline_s, self._ids, sequence, self.permit)
+        return Call(self.context, deadline_s, self.id_source, sequence, self.permit)
 
     def ids(self, method: str) -> CallIds:
         """Returns the source of the ids that the client left empty in a call of this method."""
         place = method if self._sequence is None else f"{method} {self._sequence}"
-        return CallIds(self._ids, self.idempotency_key, place)
+        return CallIds(self.id_source, self.idempotency_key, place)
 
     def idempotency_key(self) -> str | None:
         """Returns the client's idempotency key, not validated; None if it sent none."""
