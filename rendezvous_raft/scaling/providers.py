@@ -82,8 +82,8 @@ class CommandProvider:
 class LocalProvider:
     """Runs each shard as a `rendezvous dev` that outlives the scaler. For trials, without TLS.
 
-    The directory of a shard has its data, the `pid` of that command, and `targets.json` for
-    Prometheus' `file_sd_configs`. The command holds a lock on `pid` as long as it runs.
+    The directory of a shard has its data and the `pid` of that command, which holds a lock on this
+    file as long as it runs. `SHARD.json` beside it is for Prometheus' `file_sd_configs`.
     """
 
     directory: Path
@@ -110,7 +110,7 @@ class LocalProvider:
             for n in nodes
         ]
         (own / "targets.part").write_text(json.dumps(targets), "utf-8")
-        (own / "targets.part").replace(own / "targets.json")
+        (own / "targets.part").replace(self.directory / f"{shard}.json")
         return [node["grpc"] for node in nodes]
 
     async def stop(self, shard: str) -> None:
@@ -124,6 +124,7 @@ class LocalProvider:
         async with asyncio.timeout(LOCAL_TIMEOUT_S):
             while _runs(own):  # noqa: ASYNC110 - it may be the child of an earlier scaler
                 await asyncio.sleep(POLL_INTERVAL_S)
+        (self.directory / f"{shard}.json").unlink(missing_ok=True)
         shutil.rmtree(own)
 
     def _launch(self, own: Path, lock: int) -> None:

@@ -32,7 +32,7 @@ def scraping(directory, targets):
         {"targets": [address], "labels": {"cluster": "shop", "role": role, "node": role}}
         for role, address in targets.items()
     ]
-    found = [{"files": [f"{directory}/*/targets.json"], "refresh_interval": "500ms"}]
+    found = [{"files": [f"{directory}/*.json"], "refresh_interval": "500ms"}]
     job = {"job_name": "rendezvous", "static_configs": listed, "file_sd_configs": found}
     return json.dumps({"global": {"scrape_interval": "400ms"}, "scrape_configs": [job]})
 
@@ -44,6 +44,7 @@ async def test_a_shard_comes_and_goes_with_the_load(tmp_path):
     )
     (tmp_path / "ceilings.toml").write_text("shard = 2\ngateway = 1e6\nmonitor = 1e6", "utf-8")
     shards, own = tmp_path / "shards", f"127.0.0.1:{free_ports(1)[0]}"
+    shards.mkdir()
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         home = await enter(DevCluster(settings, report=print))

@@ -41,9 +41,10 @@ def ask(node, *words):
 def test_status_lists_and_backups_cover_all_shards(tmp_path):
     with dev(tmp_path / "data", "--shards", "2") as nodes, Client(nodes["home"]["grpc"]) as client:
         ids = []
-        while len({"@shard.s2" in one for one in ids}) < 2:
+        for _ in range(40):
             with client.request():
                 ids.append(client.register_branch("post-storage", regions=["eu"]).request_id)
+    assert {"@shard.s2" in one for one in ids} == {False, True}
     with dev(tmp_path / "data") as nodes:  # the same shards, at other ports
         home, other = nodes.values()
         assert {one["request_id"] for one in ask(home, "request", "list")[1]["requests"]} == {*ids}
