@@ -162,6 +162,9 @@ class ShardAdmin:
             old = home.map.get(name)
             if problem := _why_not(name, found, home, force=force):
                 raise errors.InvalidArgument(f"the cluster at {address} {problem}")
+            if old is not None and found.sealed:  # it can only be handed over
+                state = old.state if old.state is ShardState.RETIRING else ShardState.DRAINING
+                return Shard(name, state, old.identity, reached)
             state = ShardState.ACTIVE if name == HOME else ShardState.JOINING
             if old is not None and old.state is not ShardState.DRAINING:
                 state = old.state
@@ -387,8 +390,8 @@ def _why_not(name: str, found: ShardDescription, home: ShardDescription, *, forc
         return "has held requests or shards; start a new cluster" if found.used else ""
     if found.name != name:
         return f"is the shard {found.name}"
-    if found.sealed and (old is None or old.state is not ShardState.RETIRING):
-        return "" if force else "is sealed; remove it, or start a new cluster with another name"
+    if found.sealed and old is None:
+        return "is sealed; start a new cluster with another name"
     # The map and a restored shard's copy of it both have its earlier identity.
     is_known = old is not None and old.identity in (found.identity, own and own.identity)
     return (

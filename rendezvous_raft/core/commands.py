@@ -282,8 +282,6 @@ class PutShard:
     command_id: CommandId
     expected_version: int
     shard: Shard
-    identity: int
-    """The identity of the proposer's cluster."""
     at_ms: int
 
 
@@ -320,8 +318,6 @@ class AdoptPart:
 
     command_id: CommandId
     part: bytes
-    identity: int
-    """The identity of the proposer's cluster."""
     at_ms: int
 
 

@@ -21,6 +21,7 @@ from rendezvous_raft.core.evidence import Doubt
 from rendezvous_raft.core.memory import HASH_BYTES, ExpiredIds
 from rendezvous_raft.core.model import Branch, State
 from rendezvous_raft.core.past import Expiry, IdRange, Past
+from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.shard_map import shard_of
 from rendezvous_raft.types import BranchKind, RequestId
 
@@ -76,6 +77,7 @@ class HandedEnd(NamedTuple):
 
     revision: int
     begun_ms: int
+    adopter: int
 
 
 Handed: TypeAlias = HandedPast | HandedIds | HandedRequest | HandedEnd
@@ -103,7 +105,7 @@ def parts(state: State, part_bytes: int = PART_BYTES) -> Iterator[bytes]:
         raise ValueError("the shard is not sealed")
     head = f'["{sharding.name}",{int(past.identity or "0", 16)},'
     number, size, gathered = 0, 0, list[str]()
-    for row in _rows(state, past, sharding.sealed_at):
+    for row in _rows(state, past, sharding):
         gathered.append(json.dumps(row, ensure_ascii=False, separators=(",", ":")))
         size += len(gathered[-1].encode())
         if size >= part_bytes or row[0] == "end":
@@ -111,7 +113,7 @@ def parts(state: State, part_bytes: int = PART_BYTES) -> Iterator[bytes]:
             number, size, gathered = number + 1, 0, []
 
 
-def _rows(state: State, past: Past, revision: int) -> Iterator[Row]:
+def _rows(state: State, past: Past, sharding: Sharding) -> Iterator[Row]:
     yield from _past_rows(past.forgotten, past.lost_range, past.horizons, is_pending=False)
     pending: dict[str, int] = {}
     for settlement in past.settlements:
@@ -126,7 +128,7 @@ def _rows(state: State, past: Past, revision: int) -> Iterator[Row]:
         for start in range(0, len(request.branches) or 1, BRANCHES_PER_ROW):
             branches = request.branches[start : start + BRANCHES_PER_ROW]
             yield ["request", *head, start > 0, [*map(_branch_fields, branches)]]
-    yield ["end", revision, past.begun_ms]
+    yield ["end", sharding.sealed_at, past.begun_ms, sharding.sealed_for]
 
 
 def _joined(expiries: Iterable[Expiry]) -> IdRange:
@@ -178,8 +180,8 @@ def _read_row(row: object, shard: str) -> Handed:
                 return HandedRequest(
                     _text(request_id), _whole(at_ms), revived, doubt, continued, branches
                 )
-        case ["end", revision, begun_ms]:
-            return HandedEnd(_whole(revision), _whole(begun_ms))
+        case ["end", revision, begun_ms, int(adopter)] if 0 <= adopter < 2**64:
+            return HandedEnd(_whole(revision), _whole(begun_ms), adopter)
     raise ValueError("not a row")
 
 

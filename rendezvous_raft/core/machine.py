@@ -663,7 +663,7 @@ class StateMachine:
         sharding.map = shards.with_shard(sharding.map, shard, command.at_ms)
         if shard.state is ShardState.RETIRED:
             sharding.parts_adopted.pop(shard.name, None)
-            sharding.retired[shard.name] = Retired(shard.identity, command.identity, is_lost=True)
+            sharding.retired[shard.name] = Retired(shard.identity, adopter=0)
         return Nothing(), ()
 
     def _set_shard_note(self, command: SetShardNote) -> _Answer:
@@ -696,10 +696,11 @@ class StateMachine:
         sharding = self.state.sharding
         if sharding is None or sharding.name != command.name:
             return _refused(Refusal.OTHER_SHARD)
-        own = sharding.map.get(sharding.name)
-        if own is None or own.state is not ShardState.RETIRING:
+        own, home = sharding.map.get(sharding.name), sharding.map.get(HOME)
+        if own is None or home is None or own.state is not ShardState.RETIRING:
             return _refused(Refusal.NOT_RETIRING)
-        sharding.sealed_at = sharding.sealed_at or self.state.revision
+        if not sharding.sealed_at:
+            sharding.sealed_at, sharding.sealed_for = self.state.revision, home.identity
         return Nothing(), ()
 
     def _adopt_part(self, command: AdoptPart) -> _Answer:
@@ -735,7 +736,7 @@ class StateMachine:
                     sharding.map = shards.with_shard(sharding.map, retired, command.at_ms)
                     sharding.parts_adopted.pop(shard.name, None)
                     sharding.retired[shard.name] = Retired(
-                        shard.identity, command.identity, row.begun_ms
+                        shard.identity, row.adopter, row.begun_ms
                     )
         return Nothing(), tuple(events)
 

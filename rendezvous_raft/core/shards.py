@@ -44,12 +44,15 @@ class Retired(NamedTuple):
 
     identity: int
     adopter: int
-    """The identity of the home shard at that time. A restored one may lack later writes, so it must
-    not answer under `identity`."""
+    """`Sharding.sealed_for` of the shard. A home shard with another identity was restored and may
+    lack later writes, so it must not answer under `identity`. 0: the shard was given up."""
     begun_ms: int = 0
     """`Past.begun_ms` of the shard."""
-    is_lost: bool = False
-    """Whether it was given up without a complete hand-over."""
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it was given up without a complete hand-over."""
+        return not self.adopter
 
 
 @dataclass(slots=True, eq=False)
@@ -61,6 +64,8 @@ class Sharding:
     """The map in the home shard, and a copy that may be stale in the others."""
     sealed_at: int = 0
     """The revision of the seal, or 0."""
+    sealed_for: int = 0
+    """The identity of the home shard at the seal."""
     note: str = ""
     parts_adopted: dict[str, int] = field(default_factory=dict)
     """For each retiring shard whose hand-over has begun."""

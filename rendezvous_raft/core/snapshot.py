@@ -314,7 +314,8 @@ def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
 
 def _sharding_rows(sharding: Sharding) -> Iterator[Row]:
     shards = [*map(shard_fields, sharding.map.shards)]
-    yield ["shard", sharding.name, sharding.map.version, shards, sharding.sealed_at, sharding.note]
+    seal = [sharding.sealed_at, sharding.sealed_for]
+    yield ["shard", sharding.name, sharding.map.version, shards, *seal, sharding.note]
     for name, count in sharding.parts_adopted.items():
         yield ["parts adopted", name, count]
     for name, retired in sharding.retired.items():
@@ -504,9 +505,9 @@ def _load_sharding(state: State, kind: object, fields: list[Any]) -> None:
     """Loads a row that only a shard has."""
     match kind:
         case "shard":
-            name, version, shards, sealed_at, note = fields
+            name, version, shards, sealed_at, sealed_for, note = fields
             shard_map = ShardMap(version, tuple(map(shard_from, shards)))
-            state.sharding = Sharding(name, shard_map, sealed_at, note)
+            state.sharding = Sharding(name, shard_map, sealed_at, sealed_for, note)
         case "parts adopted" if state.sharding:
             state.sharding.parts_adopted[fields[0]] = fields[1]
         case "retired" if state.sharding:

@@ -221,7 +221,7 @@ def identity_for(replicator: Replicator, request_id: str) -> int:
     if not owns(sharding, request_id):
         return 0
     retired = sharding and retired_of(sharding, request_id)
-    return retired.identity if retired and retired.adopter == own and not retired.is_lost else own
+    return retired.identity if retired and retired.adopter == own else own
 
 
 def refuse_other_cluster(

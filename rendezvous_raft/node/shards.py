@@ -94,8 +94,7 @@ class Shards:
 
     async def put(self, shard: Shard, expected_version: int, *, deadline_s: float) -> None:
         """Adds a shard to the map or changes it. Raises `AlreadyExists` for another version."""
-        identity, now_ms = self._replicator.identity, self._clock.wall_ms()
-        command = PutShard(self._ids.command_id(), expected_version, shard, identity, now_ms)
+        command = PutShard(self._ids.command_id(), expected_version, shard, self._clock.wall_ms())
         await self._propose(command, deadline_s)
 
     async def set_note(self, note: str, expected: str, *, deadline_s: float) -> None:
@@ -122,13 +121,16 @@ class Shards:
 
     async def adopt(self, part: bytes, *, deadline_s: float) -> None:
         """Takes over one part of a sealed shard."""
-        identity, now_ms = self._replicator.identity, self._clock.wall_ms()
-        await self._propose(AdoptPart(self._ids.command_id(), part, identity, now_ms), deadline_s)
+        await self._propose(
+            AdoptPart(self._ids.command_id(), part, self._clock.wall_ms()), deadline_s
+        )
 
     async def _propose(self, command: Command, deadline_s: float) -> None:
         """Replicates a command. The first activates its version, so one cluster never does."""
         state = await self.read(deadline_s=deadline_s)
-        if state.past is None or state.past.identity != identity_text(self._replicator.identity):
+        # A restored cluster first has to note what it cannot know. A sealed one lacks nothing.
+        own = identity_text(self._replicator.identity)
+        if state.past is None or (state.past.identity != own and not self.is_sealed):
             raise _not_upgraded()
         if state.version < SHARDS_VERSION:
             if self._replicator.status().command_version < SHARDS_VERSION:

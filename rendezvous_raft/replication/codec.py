@@ -132,10 +132,6 @@ def _whole(value: object, highest: int = WHOLE_MAX) -> int:
     return value
 
 
-def _identity(value: object) -> int:
-    return _whole(value, 2**64 - 1)
-
-
 def _bytes(value: object) -> bytes:
     if not isinstance(value, bytes):
         raise TypeError(f"{value!r} is not bytes")
@@ -269,17 +265,14 @@ _ENCODERS: dict[type, Callable[[Any], tuple[str, list[object]]]] = {
     ),
     AnnounceNames: lambda c: ("announce", [c.names]),
     ForgetNames: lambda c: ("forget-names", [c.service, c.region]),
-    PutShard: lambda c: (
-        "put-shard",
-        [c.expected_version, shard_fields(c.shard), c.identity, c.at_ms],
-    ),
+    PutShard: lambda c: ("put-shard", [c.expected_version, shard_fields(c.shard), c.at_ms]),
     SetShardNote: lambda c: ("shard-note", [c.expected, c.note]),
     CopyShardMap: lambda c: (
         "shard-map",
         [c.shard_map.version, [*map(shard_fields, c.shard_map.shards)], c.identity],
     ),
     SealShard: lambda c: ("seal", [c.name]),
-    AdoptPart: lambda c: ("adopt", [c.part, c.identity, c.at_ms]),
+    AdoptPart: lambda c: ("adopt", [c.part, c.at_ms]),
     ActivateVersion: lambda c: ("activate", [c.version]),
     Barrier: lambda _: ("barrier", []),
 }
@@ -334,17 +327,15 @@ _DECODERS_V3: dict[str, Callable[..., Command]] = {
     "forget-names": lambda i, service, region: ForgetNames(i, _text(service), _text(region)),
 }
 _DECODERS_V4: dict[str, Callable[..., Command]] = {
-    "put-shard": lambda i, version, shard, identity, at: PutShard(
-        i, _whole(version), shard_from(shard), _identity(identity), _whole(at)
+    "put-shard": lambda i, version, shard, at: PutShard(
+        i, _whole(version), shard_from(shard), _whole(at)
     ),
     "shard-note": lambda i, expected, note: SetShardNote(i, _text(expected), _text(note)),
     "shard-map": lambda i, version, shards, identity: CopyShardMap(
-        i, ShardMap(_whole(version), tuple(map(shard_from, shards))), _identity(identity)
+        i, ShardMap(_whole(version), tuple(map(shard_from, shards))), _whole(identity, 2**64 - 1)
     ),
     "seal": lambda i, name: SealShard(i, _text(name)),
-    "adopt": lambda i, part, identity, at: AdoptPart(
-        i, _bytes(part), _identity(identity), _whole(at)
-    ),
+    "adopt": lambda i, part, at: AdoptPart(i, _bytes(part), _whole(at)),
 }
 _DECODERS = {
     1: _DECODERS_V1,

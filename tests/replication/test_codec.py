@@ -81,13 +81,13 @@ COMMANDS = {
     ),
     c.AnnounceNames: st.builds(c.AnnounceNames, ids, st.lists(st.tuples(texts, texts)).map(tuple)),
     c.ForgetNames: st.builds(c.ForgetNames, ids, texts, texts),
-    c.PutShard: st.builds(c.PutShard, ids, counts, shards, identities, counts),
+    c.PutShard: st.builds(c.PutShard, ids, counts, shards, counts),
     c.SetShardNote: st.builds(c.SetShardNote, ids, texts, texts),
     c.CopyShardMap: st.builds(
         c.CopyShardMap, ids, st.builds(ShardMap, counts, st.tuples(shards)), identities
     ),
     c.SealShard: st.builds(c.SealShard, ids, texts),
-    c.AdoptPart: st.builds(c.AdoptPart, ids, st.binary(max_size=8), identities, counts),
+    c.AdoptPart: st.builds(c.AdoptPart, ids, st.binary(max_size=8), counts),
     c.Pulse: st.builds(c.Pulse, ids, st.integers(0, 86_400_000)),
     c.ExpireRequests: st.builds(c.ExpireRequests, ids, counts, counts, counts, text_tuples, counts),
     c.ActivateVersion: st.builds(c.ActivateVersion, ids, st.integers(0, COMMAND_VERSION)),

@@ -116,11 +116,11 @@ COMMANDS_OF_3 = {
 }
 SHARD = Shard("s2", ShardState.JOINING, 2**64 - 1, (Endpoint("10.0.0.1:7600", "eu"),))
 COMMANDS_OF_4 = {
-    "put-shard": c.PutShard(ID, 7, SHARD, 1, 1_700_000_000_000),
+    "put-shard": c.PutShard(ID, 7, SHARD, 1_700_000_000_000),
     "shard-note": c.SetShardNote(ID, "", "{}"),
     "shard-map": c.CopyShardMap(ID, ShardMap(8, (SHARD,)), 2**64 - 1),
     "seal": c.SealShard(ID, "s2"),
-    "adopt": c.AdoptPart(ID, b'["s2",1,0,[["end",9,0]]]', 1, 1_700_000_000_000),
+    "adopt": c.AdoptPart(ID, b'["s2",1,0,[["end",9,0,1]]]', 1_700_000_000_000),
     "activate": c.ActivateVersion(ID, 4),
 }
 ALL = {1: COMMANDS, 2: COMMANDS_OF_2, 3: COMMANDS_OF_3, 4: COMMANDS_OF_4}

@@ -184,6 +184,39 @@ async def test_a_restored_home_does_not_answer_under_the_retired_identity(world)
     assert await home.verdict(request_id, seen) == "wrong_cluster"
 
 
+async def test_a_restored_home_that_adopts_again_does_not_hide_its_lost_writes(world):
+    shard, home = await world.add("s2"), world.home
+    request_id, branch_id, _ = await written(world, shard)
+    await shard.close(branch_id)
+    backup = home.backup()
+    await world.admin.retire("s2")
+    seen = await home.register(request_id, world.ids.branch_id("shop"))
+    await home.restore(backup)
+    await world.admin.retire("s2")
+    await world.jump(MINUTE)
+    assert request_id in home.state.requests
+    assert await home.verdict(request_id, seen) == "wrong_cluster"
+
+
+async def test_a_shard_that_is_restored_elsewhere_after_its_seal_loses_nothing(world):
+    shard = await world.add("s2")
+    request_id, _, seen = await written(world, shard)
+
+    async def fail_after_seal():
+        if shard.node.shards.is_sealed:
+            raise errors.PermissionDenied("the certificate has expired")
+
+    world.between_steps = fail_after_seal
+    with pytest.raises(errors.PermissionDenied):
+        await world.admin.retire("s2")
+    del world.between_steps
+    shard.is_up, restored = False, await world.start("restored")
+    await restored.restore(shard.backup())
+    assert (await world.admin.add("s2", restored.address)).state == "retiring"
+    await world.admin.retire("s2")
+    assert await world.home.verdict(request_id, seen) == "blocked"
+
+
 async def test_what_a_restored_shard_cannot_know_stays_unknown(world):
     shard, home = await world.add("s2"), world.home
     backup = shard.backup()
@@ -245,7 +278,7 @@ async def test_a_damaged_part_never_stops_the_state_machine(world, seed):
         machine = snapshot.load(msgpack.unpackb(backups[0]))
         at = chance.randrange(len(part))
         damaged = part[:at] + chance.choice(DAMAGES) + part[at + chance.randrange(3) :]
-        result = machine.apply(AdoptPart(b"1", damaged, 1, 0)).result
+        result = machine.apply(AdoptPart(b"1", damaged, 0)).result
         refusals.add(getattr(result, "detail", ""))
         assert invariants.check_basic(machine.state) == []
         msgpack.packb(list(snapshot.rows(machine.state)))
