@@ -126,7 +126,9 @@ class AsyncClient:
         self._ids = IdFactory()
         self._mistakes = Mistakes(strict_names=strict_names)
         policy, chance = retry or RetryPolicy(), secrets.SystemRandom().random
-        self._router = Router(self.endpoints, region, partial(Retries, policy=policy, chance=chance))
+        self._router = Router(
+            self.endpoints, region, partial(Retries, policy=policy, chance=chance)
+        )
         self._transport = AsyncTransport(credentials, pipeline=pipeline)
         self._transport.router = self._router
 

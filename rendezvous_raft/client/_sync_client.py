@@ -10,9 +10,10 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
 
@@ -36,6 +37,7 @@ from rendezvous_raft.client._calls import (
 )
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client._policy import Attempt, Outcome, Retries, RetryPolicy
+from rendezvous_raft.client._shards import ANY, Router
 from rendezvous_raft.client._transport import SyncTransport, parse_endpoints
 from rendezvous_raft.client.arguments import (
     AttemptEnded,
@@ -50,8 +52,9 @@ from rendezvous_raft.client.arguments import (
 )
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import RequestScope, current_session
-from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument, RendezvousError
+from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
 from rendezvous_raft.limits import PAGE_SIZE_MAX
+from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
@@ -74,7 +77,7 @@ class Client:
 
     Args:
         endpoints: `host:port` of the nodes, nearest first. Either a sequence, or one string with
-            commas.
+            commas. With shards, those of the home shard: the client learns of the others.
         region: The region that the caller runs in. Waits, checks and subscriptions look at it by
             default.
         timeout: Default timeout of a call with all its retries, in seconds or as a `timedelta`.
@@ -120,10 +123,12 @@ class Client:
         self._hooks = hooks
         self._ids = IdFactory()
         self._mistakes = Mistakes(strict_names=strict_names)
-        self._retries = Retries(
-            self.endpoints, retry or RetryPolicy(), chance=secrets.SystemRandom().random
+        policy, chance = retry or RetryPolicy(), secrets.SystemRandom().random
+        self._router = Router(
+            self.endpoints, region, partial(Retries, policy=policy, chance=chance)
         )
         self._transport = SyncTransport(credentials, pipeline=pipeline)
+        self._transport.router = self._router
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
@@ -180,7 +185,7 @@ class Client:
             '1;r=r1;z=mail'
         """
         if request_id is None:
-            return RequestScope(self._ids.request_id(), zone=zone, is_new=True)
+            return RequestScope(self._new_request_id(), zone=zone, is_new=True)
         return RequestScope(_calls.checked_id("request_id", request_id), zone=zone)
 
     def renew_connections(self) -> None:
@@ -234,7 +239,7 @@ class Client:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
         if request_id is None and current_session() is None:
-            request_id = self._ids.request_id()
+            request_id = self._new_request_id()
         request = pb.RegisterRequestRequest(request_id=find_request(request_id)[0])
         return self._call(Call(_calls.REGISTER_REQUEST, request, self._timeout_s(timeout)))
 
@@ -285,7 +290,7 @@ class Client:
             AlreadyExists: Another branch has this id.
             BranchNotFound: The parent is unknown.
         """
-        request_id, session = _calls.find_or_start_request(request_id, self._ids)
+        request_id, session = _calls.find_or_start_request(request_id, self._new_request_id)
         spec = BranchSpec(
             service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
         )
@@ -329,7 +334,7 @@ class Client:
             AlreadyExists: One of the ids belongs to another branch.
             BranchNotFound: A parent is unknown.
         """
-        request_id, session = _calls.find_or_start_request(request_id, self._ids)
+        request_id, session = _calls.find_or_start_request(request_id, self._new_request_id)
         request = pb.RegisterBranchesRequest(request_id=request_id)
         new = [_calls.fill_branch(request.branches.add(), s, session, self._ids) for s in branches]
         await_s = optional_seconds("await_registration", await_registration)
@@ -350,6 +355,7 @@ class Client:
         region: str = "",
         *,
         all_regions: bool = False,
+        request_id: str = "",
         await_registration: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> results.CloseBranchResult:
@@ -362,6 +368,8 @@ class Client:
             branch_id: The branch.
             region: The region in which the write is visible. Empty: closes a global branch.
             all_regions: Closes all regions at once. `region` must then be empty.
+            request_id: The request of the branch. With several shards, a close without it goes to
+                all of them.
             await_registration: How long the node waits for an unknown branch. None: not at all.
             timeout: Timeout of the call with all its retries. None: the client's, plus
                 `await_registration`.
@@ -372,6 +380,8 @@ class Client:
         """
         await_s = optional_seconds("await_registration", await_registration)
         close = pb.CloseSpec(branch_id=branch_id, region=region, all_regions=all_regions)
+        if request_id:
+            close.request_id = request_id
         return self._call(
             Call(
                 _calls.CLOSE_BRANCH,
@@ -405,9 +415,11 @@ class Client:
         await_s = optional_seconds("await_registration", await_registration)
         request = pb.CloseBranchesRequest()
         for spec in closes:
-            request.closes.add(
+            close = request.closes.add(
                 branch_id=spec.branch_id, region=spec.region, all_regions=spec.all_regions
             )
+            if spec.request_id:
+                close.request_id = spec.request_id
         return self._call(
             Call(
                 _calls.CLOSE_BRANCHES,
@@ -719,6 +731,7 @@ class Client:
         *,
         status: Status | None = None,
         service: str = "",
+        shard: str = "",
         page_size: int = 0,
         page_token: str = "",
         timeout: Seconds | None = None,
@@ -732,6 +745,7 @@ class Client:
         Args:
             status: `OPEN` or `CLOSED`. None: both.
             service: Only requests that have used this service.
+            shard: Only the requests of this shard. Empty: one shard after the other.
             page_size: At most 1,000 requests. 0: 100. The page may have fewer or none, although
                 more follow.
             page_token: `next_page_token` of the previous page. Empty: the first page.
@@ -747,6 +761,7 @@ class Client:
         request = pb.ListRequestsRequest(
             status=_calls.LISTED_STATUSES[status],
             service=service,
+            shard=shard,
             page_size=page_size,
             page_token=page_token,
             **freshness(current_session(), min_revision, consistency),
@@ -800,6 +815,7 @@ class Client:
         resume_revision: int = 0,
         resume_cluster: str = "",
         observe_only: bool = False,
+        shard: str = "",
     ) -> Generator[results.SubscriptionEvent]:
         """Yields the open branches of a service in a region, for monitors.
 
@@ -829,6 +845,8 @@ class Client:
             observe_only: Set it if you are no monitor. A monitor announces its service and region.
                 It also gets the branches that waits require and that nobody has registered, without
                 a tag and a locator.
+            shard: Only the branches of this shard. Empty: a node merges those of all shards, and
+                ends the stream when one joins, retires or fails.
 
         Raises:
             RendezvousError: The stream ended.
@@ -842,12 +860,13 @@ class Client:
             cluster_identity=_calls.identity_number(resume_cluster),
             batches=True,
             observe_only=observe_only,
+            shard=shard,
         )
         with closing(self._stream(_calls.SUBSCRIBE, request)) as answers:
-            for endpoint, events in answers:
+            for succeeded, events in answers:
                 for event in events:
                     if event.kind is results.SubscriptionEventKind.SYNCED:
-                        self._retries.endpoints.succeeded(endpoint)
+                        succeeded()
                     yield event
 
     def watch_request(
@@ -892,8 +911,8 @@ class Client:
             **freshness(session, min_revision, consistency),
         )
         with closing(self._stream(_calls.WATCH_REQUEST, request)) as descriptions:
-            for endpoint, description in descriptions:
-                self._retries.endpoints.succeeded(endpoint)
+            for succeeded, description in descriptions:
+                succeeded()
                 yield description
 
     # AdminService.
@@ -953,8 +972,8 @@ class Client:
         """
         request = admin.SaveSnapshotRequest(local=local)
         with closing(self._stream(_calls.SAVE_SNAPSHOT, request)) as parts:
-            for endpoint, part in parts:
-                self._retries.endpoints.succeeded(endpoint)
+            for succeeded, part in parts:
+                succeeded()
                 yield part
 
     def transfer_leadership(self, target: str = "", *, timeout: Seconds | None = None) -> str:
@@ -1067,12 +1086,38 @@ class Client:
         request = admin.ForgetServiceRequest(service=service, region=region)
         return self._call(Call(_calls.FORGET_SERVICE, request, self._timeout_s(timeout)))
 
+    def shard_map(self, *, timeout: Seconds | None = None) -> ShardMap:
+        """Asks a node of any shard for its map, and returns the newest that the client has seen.
+
+        The map of a single cluster is empty. You rarely need this call: answers bring the map.
+
+        Args:
+            timeout: Timeout of the call with all its retries. None: the client's.
+        """
+        request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)
+        try:
+            answer = self._call(Call(_calls.SHARD_MAP, request, timeout_s, shard=ANY))
+        except InternalError as error:
+            if not error.definite:  # else the node is too old to know the call, or shards
+                raise
+        else:
+            self._router.learn(ShardMap.from_message(answer.shard_map))
+        return self._router.map
+
     # How a call is sent.
+
+    def _new_request_id(self) -> str:
+        return self._router.place(self._ids.request_id())
 
     def _call(self, call: Call[AnswerT, ResultT]) -> ResultT:
         """Sends a call until it succeeds or the retry policy gives up."""
         self._check_open()
-        now, kind, retries = time.monotonic(), call.method.kind, self._retries
+        now, kind, router = time.monotonic(), call.method.kind, self._router
+        retries = router.home
+        if router.map.version:
+            if call.shard is None:
+                call.shard = router.shard_for(call.request)
+            retries = router.retries_of(call.shard)
         deadline, blocked_until = now + call.timeout_s, call.start(now)
         attempt, plan = retries.first(kind, now, deadline, blocked_until), None
         send = self._transport.send if self._hooks is None else self._send_with_hooks
@@ -1124,20 +1169,23 @@ class Client:
         return Outcome(error, math.inf if self._transport.closed else time.monotonic())
 
     def _stream(
-        self, method: Method[AnswerT, ResultT], request: Message
-    ) -> Generator[tuple[str, ResultT]]:
-        """Yields the messages of one stream, each with the endpoint that sent it."""
+        self, method: Method[AnswerT, ResultT], request: Message, shard: str | None = None
+    ) -> Generator[tuple[Callable[[], None], ResultT]]:
+        """Yields the messages of one stream, each with a function that credits its endpoint."""
         self._check_open()
         _calls.check_size(request)
-        endpoint = self._retries.endpoints.choose(time.monotonic())
+        shard = self._router.shard_for(request) if shard is None else shard
+        endpoints = self._router.retries_of(shard).endpoints
+        endpoint = endpoints.choose(time.monotonic())
+        succeeded = partial(endpoints.succeeded, endpoint)
         try:
             with closing(self._transport.stream(endpoint, method, request)) as answers:
                 for answer in answers:
-                    yield endpoint, method.convert(answer)
+                    yield succeeded, method.convert(answer)
         except DeadlineExceeded:
             raise  # the stream has reached its maximum age, which says nothing about the endpoint
         except RendezvousError as error:
-            self._retries.endpoints.note(endpoint, error, time.monotonic())
+            endpoints.note(endpoint, error, time.monotonic())
             raise
 
     def _timeout_s(self, timeout: Seconds | None, blocking_s: float | None = None) -> float:

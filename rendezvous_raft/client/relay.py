@@ -21,7 +21,13 @@ from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.client._pipeline import hurry
 from rendezvous_raft.client._policy import Retries, RetryPolicy
 from rendezvous_raft.client._shards import ANY, MAP_KEY, Router, shard_named_by
-from rendezvous_raft.errors import DeadlineExceeded, Disconnected, ProposalTimeout, RendezvousError, WrongShard
+from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    Disconnected,
+    ProposalTimeout,
+    RendezvousError,
+    WrongShard,
+)
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -29,7 +35,16 @@ if TYPE_CHECKING:
     from rendezvous_raft.client._connections import Metadata
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
-__all__ = ["ANY", "MAP_KEY", "OneRound", "Relay", "Router", "error_from_failure", "hurry", "shard_named_by"]
+__all__ = [
+    "ANY",
+    "MAP_KEY",
+    "OneRound",
+    "Relay",
+    "Router",
+    "error_from_failure",
+    "hurry",
+    "shard_named_by",
+]
 
 METHODS: dict[str, _calls.Method[Any, Any]] = {
     method.name: replace(method, convert=lambda answer: answer)

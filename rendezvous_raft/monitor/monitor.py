@@ -172,7 +172,11 @@ class PendingSet:
         listed = self._listed.pop(shard, None)
         if listed is None:
             return []
-        gone = [branch_id for branch_id, known in self._open.items() if branch_id not in listed and owner_of(known.opened.request_id) == shard]
+        gone = [
+            branch_id
+            for branch_id, known in self._open.items()
+            if branch_id not in listed and owner_of(known.opened.request_id) == shard
+        ]
         for branch_id in gone:
             del self._open[branch_id]
         return gone
@@ -323,7 +327,9 @@ class Monitor:
         oldest = self._pending.oldest()
         closers = self._shards.closers.values()
         # A shard that is not synced comes first: its break says why the monitor is not ready.
-        subscribers = sorted(self._shards.subscribers.items(), key=lambda one: one[0] in self._synced_shards)
+        subscribers = sorted(
+            self._shards.subscribers.items(), key=lambda one: one[0] in self._synced_shards
+        )
         return MonitorStatistics(
             selection=self._selection,
             datastore=self._probe.datastore,

@@ -85,7 +85,11 @@ class SdkMetadataService:
     async def subscribe(self, selection: Selection) -> AsyncGenerator[Delivery, None]:
         """Yields the open branches, then changes. Always starts with the full list."""
         events = self._subscribe(
-            selection.service, selection.region, tags=selection.tags, group=selection.group, shard=selection.shard
+            selection.service,
+            selection.region,
+            tags=selection.tags,
+            group=selection.group,
+            shard=selection.shard,
         )
         async with aclosing(events) as stream:
             async for event in stream:

@@ -537,6 +537,9 @@ class ServerMetrics:
             labels,
             buckets=_CALL,
         )
+        self._forwarded = ByLabel(
+            registry.counter("forwarded_calls", "Calls passed on to another shard.", ["shard"])
+        )
         self._loop_lag = registry.histogram(
             "event_loop_lag_seconds", "Delay of the event loop in running due callbacks."
         )
@@ -548,6 +551,10 @@ class ServerMetrics:
     def call_counters(self, *, service: str, method: str, wire: str = "") -> CallCounters:
         """Returns the metrics of one method. `wire` names a format of the original Rendezvous."""
         return CallCounters(self, service=service, method=method, wire=wire)
+
+    def call_forwarded(self, shard: str) -> None:
+        """A call was passed on to a shard of the map."""
+        self._forwarded[shard].inc()
 
     def http_connection_refused(self) -> None:
         """An HTTP connection was closed to make room for another one."""

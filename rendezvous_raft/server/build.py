@@ -34,6 +34,7 @@ from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.health import HEALTH_SERVICE, HealthChecks, HealthService
 from rendezvous_raft.server.api.http import HttpServer, listen
+from rendezvous_raft.server.api.routing import Routing
 from rendezvous_raft.server.api.rpcs import RpcHandlers
 from rendezvous_raft.server.compat import main_service, words23_service
 from rendezvous_raft.server.descriptors import grpc_connections_max
@@ -50,6 +51,7 @@ from rendezvous_raft.server.process.security import (
     client_credentials,
     create_access,
     member_credentials,
+    tls_files,
 )
 from rendezvous_raft.types import NodeName, Region
 
@@ -310,7 +312,7 @@ def _assemble(
         loop_idle_s=health_timer.loop_idle_s,
         engine_idle_s=engine_idle_s,
     )
-    _add_handlers(
+    routing = _add_handlers(
         config, ports, checks, access, node=node, store=store, metrics=metrics, drain=drain
     )
     http = HttpServer(
@@ -332,6 +334,7 @@ def _assemble(
         http_listener=ports.http_listener,
         checks=checks,
         access=access,
+        routing=routing,
         health_timer=health_timer,
         disk_failed=disk_failed,
         drain=drain,
@@ -354,11 +357,15 @@ def _add_handlers(
     store: Node | None,
     metrics: Metrics,
     drain: DrainSignal,
-) -> None:
-    """Adds the services to the gRPC servers."""
+) -> Routing | None:
+    """Adds the services to the gRPC servers. Returns what forwards the calls for other shards."""
     services = (admin_service.DESCRIPTOR.full_name,) if store is None else SERVICES
     health = HealthService(checks, services=services, drain=drain)
-    reporter = FailureReporter(status=node.status, logger=logger_of(config))
+    reporter = FailureReporter(
+        status=node.status,
+        logger=logger_of(config),
+        is_sharded=lambda: store is not None and store.shards.map.version > 0,
+    )
     authorizer = Authorizer(access, reporter)
     handlers = RpcHandlers(
         node=node, metrics=metrics.server, reporter=reporter, guard=authorizer.call
@@ -373,9 +380,21 @@ def _add_handlers(
     if config.reflection:
         enable_reflection(ports.grpc_server, (*services, HEALTH_SERVICE), authorizer.plain)
     if store is None:
-        return
+        return None
+    routing = Routing(
+        store,
+        credentials=tls_files(config),
+        caller_of=authorizer.certificate_of,
+        drain=drain,
+        forwarded=metrics.server.call_forwarded,
+    )
     metadata_rpcs = metadata_service.rpcs(
-        store, reporter=reporter, drain=drain, metrics=metrics.server, authorizer=authorizer
+        store,
+        reporter=reporter,
+        drain=drain,
+        metrics=metrics.server,
+        authorizer=authorizer,
+        routing=routing,
     )
     ports.grpc_server.add_generic_rpc_handlers(
         (handlers.for_service(metadata_service.DESCRIPTOR, metadata_rpcs),)
@@ -384,6 +403,7 @@ def _add_handlers(
     for setting, (compat_server, _) in ports.compat.items():
         handler = COMPAT_HANDLERS[setting](handlers, store)
         compat_server.add_generic_rpc_handlers((handler, health.handler(guard_compat)))
+    return routing
 
 
 def logger_of(config: NodeConfig) -> FilteringBoundLogger:

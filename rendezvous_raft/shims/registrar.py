@@ -250,7 +250,10 @@ async def _close(
                         notices, request_id=session.request_id, **options
                     )
                     branch_ids += (await resolved(call)).branch_ids
-            closes = [CloseSpec(one, all_regions=True, request_id=session.request_id) for one in branch_ids]
+            closes = [
+                CloseSpec(one, all_regions=True, request_id=session.request_id)
+                for one in branch_ids
+            ]
             closed = await resolved(client.close_branches(closes, **options))
     except Exception as error:  # noqa: BLE001 - the worker must continue
         _fail(batch, error)

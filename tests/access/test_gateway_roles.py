@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from functools import partial
 
 import grpc
 import pytest
@@ -14,9 +15,12 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
+from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.server.api.authorization import CALLER_KEY
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
+from rendezvous_raft.shard_map import request_id_in
 
 REQUEST = pb.RegisterRequestRequest(request_id="r")
 
@@ -100,6 +104,19 @@ async def test_a_revocation_ends_a_wait_behind_a_gateway(secured, revoked):
     await secured.revoke(revoked)
     with pytest.raises(Unauthenticated, match=f"certificate of {revoked} "):
         await wait
+
+
+async def test_a_node_forwards_to_another_shard_in_the_name_of_the_caller(secured):
+    shard = (await secured.start(audit_log=None)).server
+    home = (await secured.start(authorization="off", grpc_tls_crl=None, audit_log=None)).server
+    connect = partial(AsyncClient, credentials=secured.credentials("operator"))
+    await ShardAdmin(connect, home.grpc_address).add("s2", shard.grpc_address)
+    request = pb.RegisterRequestRequest(request_id=request_id_in("s2", IdFactory().request_id()))
+    await assert_denied(secured.stub("viewer").RegisterRequest(request))
+    operator = in_the_name_of(secured, "operator")
+    await assert_denied(secured.stub("viewer").RegisterRequest(request, metadata=operator))
+    assert (await secured.stub("client").RegisterRequest(request)).created
+    assert not (await secured.stub("gateway").RegisterRequest(request, metadata=operator)).created
 
 
 async def test_a_gateway_does_not_start_with_rights_of_its_own(secured):

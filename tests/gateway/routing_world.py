@@ -13,10 +13,13 @@ import pytest
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
+from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
+from rendezvous_raft.shard_map import request_id_in
 
 ANY_PORTS = {"grpc_address": "127.0.0.1:0", "http_address": "127.0.0.1:0"}
 
@@ -53,6 +56,10 @@ def registration(request_id="", branch_id=""):
     return pb.RegisterBranchRequest(request_id=request_id, branch=branch)
 
 
+def id_in(shard):
+    return request_id_in(shard, IdFactory().request_id())
+
+
 def waits_at(server):
     return server.node.statistics().waits_in_progress
 
@@ -68,6 +75,16 @@ class World:
         await server.node.keep_house()
         await until(lambda: server.node.replicator.state.state.past is not None)
         return server
+
+    async def shards(self, *names):
+        """Returns the only node of the home shard, and of each of these."""
+        home = await self.node()
+        return [home, *[await self.add(home, name) for name in names]]
+
+    async def add(self, home, name):
+        node, self.admin = await self.node(), ShardAdmin(AsyncClient, home.grpc_address)
+        await self.admin.add(name, node.grpc_address)
+        return node
 
     async def gateway(self, *nodes):
         endpoints = tuple(node.grpc_address for node in nodes)

@@ -54,6 +54,7 @@ from rendezvous_raft.monitor.settings import (
     WatchConfig,
     load_monitor_config,
 )
+from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import BranchId, Region, Service, Tag
 
 WATCH = {"service": "s", "region": "eu", "probe": {"kind": "embedded", "path": "x"}}
@@ -91,7 +92,13 @@ class FakeSdk:
         self.fault: Exception | None = None
 
     async def subscribe(
-        self, service: str, region: str | None = None, *, tags: Sequence[str] = (), group: str = ""
+        self,
+        service: str,
+        region: str | None = None,
+        *,
+        tags: Sequence[str] = (),
+        group: str = "",
+        shard: str = "",
     ) -> AsyncGenerator[SubscriptionEvent, None]:
         self.subscribed.append((service, region, tuple(tags), group))
         self.streams_open += 1
@@ -123,6 +130,9 @@ class FakeSdk:
         if not self.open:
             self.all_closed.set()
         return CloseBranchesResult(results=tuple(results), revision=9)
+
+    async def shard_map(self, *, timeout: float | None = None) -> ShardMap:
+        return ShardMap()
 
     async def close(self) -> None:
         self.is_closed = True

@@ -17,9 +17,10 @@ import math
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client.relay import hurry as hurry_relays
 from rendezvous_raft.errors import Draining, InvalidArgument, Overloaded, RendezvousError
 from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.access.permits import cut_off
@@ -63,6 +64,7 @@ class _Item:
 
     sequence: int
     operation: _Operation
+    request: Any
     weight: int
     """Its branches or closes. The work for it and the size of its result grow with this number, so
     it is what counts against `execute_items_in_flight_max`."""
@@ -82,6 +84,18 @@ class _Results:
     size_bytes: int = 0
 
 
+class ShardView(Protocol):
+    """What a node or a gateway knows of the shards."""
+
+    def map_for_clients(self) -> ShardMap | None:
+        """Returns the map. None: there is only one cluster."""
+        ...
+
+    def is_own(self, request: Any) -> bool:
+        """Returns whether an item needs no routing."""
+        ...
+
+
 class ExecuteMethod:
     """The RPC method, with what all of its streams share.
 
@@ -94,9 +108,8 @@ class ExecuteMethod:
         reporter: explains failed items.
         drain: ends the streams when the node shuts down.
         metrics: counts each item that ends like a call of its method.
-        shard_map: returns the map for the clients. None: there are no shards.
-        routed: the methods for the items that `is_own` rejects while there are shards.
-        is_own: returns whether `rpcs` can serve a request.
+        shards: knows the other shards. None: there are none.
+        routed: the methods for the items that `rpcs` cannot serve.
     """
 
     def __init__(
@@ -110,16 +123,14 @@ class ExecuteMethod:
         reporter: FailureReporter,
         drain: DrainSignal,
         metrics: ServerMetrics | None = None,
-        shard_map: Callable[[], ShardMap | None] = lambda: None,
+        shards: ShardView | None = None,
         routed: dict[str, Rpc] | None = None,
-        is_own: Callable[[Any], bool] = lambda _request: True,
     ) -> None:
         self.limits = limits
         self.clock = clock
         self.hurry = hurry
         self.delay_s = delay_s
-        self.shard_map = shard_map
-        self.is_own = is_own
+        self.shards = shards
         self.reporter = reporter
         self.drain = drain
         self.orphans: set[asyncio.Future[Any]] = set()
@@ -220,7 +231,9 @@ class ExecuteStream:
         await asyncio.gather(*cancelled, return_exceptions=True)
 
     async def _read(self, batches: AsyncIterator[pb.ExecuteRequest]) -> None:
+        view = self._method.shards
         async for batch in batches:
+            shards = view if view is not None and view.map_for_clients() is not None else None
             if batch is MALFORMED:
                 raise InvalidArgument("a batch cannot be parsed")
             # Too many items end the stream: one failure per item would cost the node far more than
@@ -231,13 +244,14 @@ class ExecuteStream:
                 self._cancel(sequence)
             if batch.hurry:
                 self._method.hurry()
+                if shards is not None:
+                    hurry_relays()
             timeout_s, refusal = 0.0, None
             try:
                 timeout_s = duration_s(batch.timeout, "timeout") or math.inf
             except InvalidArgument as fault:
                 refusal = self._method.reporter.for_client(fault, method="Execute")
             now_s = self._method.clock.monotonic_s()
-            is_sharded = self._method.shard_map() is not None
             for item in batch.items:
                 while self._weight >= self._weight_max:
                     self._room.clear()
@@ -246,8 +260,8 @@ class ExecuteStream:
                     self._refuse(item.sequence, refusal)
                     continue
                 operation = self._method.operations.get(item.WhichOneof("operation"))
-                if is_sharded and operation is not None:
-                    operation = self._routed(operation, item)
+                if shards and operation and not shards.is_own(getattr(item, operation.kind)):
+                    operation = self._method.routed[operation.kind]
                 if self._has_new_task and operation is not None and operation.rpc.steps:
                     self._has_new_task = False
                     await asyncio.sleep(0)  # writes are proposed in the order of their items
@@ -255,10 +269,6 @@ class ExecuteStream:
             # Waits that end at once must count before the next batch begins more of them.
             self._has_new_task = False
             await asyncio.sleep(0)
-
-    def _routed(self, operation: _Operation, item: pb.ExecuteItem) -> _Operation:
-        is_own = self._method.is_own(getattr(item, operation.kind))
-        return operation if is_own else self._method.routed[operation.kind]
 
     def _begin(
         self, message: pb.ExecuteItem, operation: _Operation | None, now_s: float, timeout_s: float
@@ -286,12 +296,12 @@ class ExecuteStream:
         deadline_s = now_s + min(timeout_s, operation.rpc.duration_max_s)
         call = self._call.item(sequence, min(deadline_s, self._call.deadline_s))
         call.may_delay = may_delay
-        item = _Item(sequence, operation, weight, blocks, may_delay, time.perf_counter())
+        item = _Item(sequence, operation, request, weight, blocks, may_delay, time.perf_counter())
         self._running[item] = None
         self._by_sequence[sequence] = item
         steps = operation.rpc.steps
         if steps is None or blocks:
-            item.work = asyncio.create_task(self._perform(item, request, call))
+            item.work = asyncio.create_task(self._perform(item, call))
             self._has_new_task |= kind not in {"wait_request", "check_request"}
             return
         try:
@@ -302,9 +312,9 @@ class ExecuteStream:
             item.work = write.answer
             write.answer.add_done_callback(partial(self._end_write, item, steps, write, asked))
 
-    async def _perform(self, item: _Item, request: Any, call: Call) -> None:
+    async def _perform(self, item: _Item, call: Call) -> None:
         try:
-            response = await item.operation.rpc.method(request, call)
+            response = await item.operation.rpc.method(item.request, call)
             if item.operation.kind == "check_request":
                 check_size(response, room_bytes=_ENVELOPE_BYTES)
         except asyncio.CancelledError:
@@ -336,7 +346,8 @@ class ExecuteStream:
         error = reporter.for_client(fault, method=f"Execute/{item.operation.kind}")
         _count(item, status_of(error).name)
         if self._forget(item):
-            self._finish(item.sequence, "failure", reporter.failure(error), item.weight or 1)
+            failure = reporter.failure(error, item.request)
+            self._finish(item.sequence, "failure", failure, item.weight or 1)
 
     def _cancel(self, sequence: int) -> None:
         item = self._by_sequence.get(sequence)
@@ -378,7 +389,7 @@ class ExecuteStream:
         finished, self._finished = self._finished, []
         for results in finished:
             results.response.delay_ms = round(self._method.delay_s() * 1000)
-            shard_map = self._method.shard_map()
+            shard_map = shards.map_for_clients() if (shards := self._method.shards) else None
             if shard_map is not None and shard_map.version != self._map_version:
                 self._map_version = shard_map.version
                 results.response.shard_map.CopyFrom(shard_map)

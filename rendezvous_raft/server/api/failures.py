@@ -13,6 +13,7 @@ import grpc
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.shard_map import HOME, shard_of
 from rendezvous_raft.types import identity_text
 
 if TYPE_CHECKING:
@@ -106,9 +107,11 @@ class FailureReporter:
             details={"incident": incident},
         )
 
-    def trailing_metadata(self, error: errors.RendezvousError) -> tuple[tuple[str, str], ...]:
+    def trailing_metadata(
+        self, error: errors.RendezvousError, request: object = None
+    ) -> tuple[tuple[str, str], ...]:
         """Returns what a client needs to decide whether and where to retry."""
-        hints = self._hints(error)
+        hints = self._hints(error, request)
         metadata = [
             ("rendezvous-code", error.code),
             ("rendezvous-definite", _flag(error.definite)),
@@ -124,9 +127,9 @@ class FailureReporter:
             metadata.append(("rendezvous-leader-address", _encode(hints.leader_address)))
         return (*metadata, *_details(error))
 
-    def failure(self, error: errors.RendezvousError) -> pb.Failure:
+    def failure(self, error: errors.RendezvousError, request: object = None) -> pb.Failure:
         """Returns the same for one item of a stream, which has no trailing metadata."""
-        hints = self._hints(error)
+        hints = self._hints(error, request)
         failure = to_failure(error)
         if hints.revision is not None:
             failure.details["revision"] = str(hints.revision)
@@ -137,7 +140,7 @@ class FailureReporter:
             failure.details["leader"] = _shorten(leader)
         return failure
 
-    def _hints(self, error: errors.RendezvousError) -> _Hints:
+    def _hints(self, error: errors.RendezvousError, request: object) -> _Hints:
         if self._status is None:
             return _Hints(error.revision, error.cluster_identity, None, "")
         status = self._status()
@@ -147,7 +150,8 @@ class FailureReporter:
             for member in status.members
             if leader and leader in (member.name, member.grpc_address)
         )
-        if self._is_sharded() or isinstance(error, errors.WrongShard):
+        # A node that is catching up may not have its first map yet.
+        if self._is_sharded() or shard_of(getattr(request, "request_id", "")) != HOME:
             # A context keeps the first identity that it sees, which must be that of its shard.
             known = error.revision if error.cluster_identity else None
             return _Hints(known, error.cluster_identity, leader, next(addresses, ""))

@@ -16,8 +16,8 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client.relay import MAP_KEY, Relay
 from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.client.relay import MAP_KEY, Relay
 from rendezvous_raft.errors import Draining, InvalidArgument, Unavailable
 from rendezvous_raft.server.api.authorization import CALLER_KEY
 from rendezvous_raft.shard_map import HOME
@@ -76,13 +76,15 @@ class Forwarder:
         """Spares the items of an `Execute` stream the look-up."""
 
     async def unary(self, name: str, request: Any, call: Call, shard: str | None = None) -> Any:
-        """Returns the response to a call of a method. By default, the request decides the shard."""
+        """Returns the response to a call. By default, the request decides the shard."""
         if name.startswith("Register"):
             choose_ids(name, request, call, self.router)
         shard = self._counted(request, shard)
         timeout_s = call.deadline_s - time.monotonic() + DEADLINE_MARGIN_S
         relay = self._relay(call.context)
-        send = partial(relay.send, name, request, shard, timeout_s=timeout_s, may_delay=call.may_delay)
+        send = partial(
+            relay.send, name, request, shard, timeout_s=timeout_s, may_delay=call.may_delay
+        )
         return await (self._until_drained(send) if name == "WaitRequest" else send())
 
     async def stream(self, name: str, request: Any, call: Call, shard: str | None = None) -> None:

@@ -16,6 +16,7 @@ from rendezvous_raft.node.rejections import close_error
 from rendezvous_raft.server.api import answers, convert
 from rendezvous_raft.server.api.authorization import close_as_permitted
 from rendezvous_raft.server.api.execute import ExecuteMethod
+from rendezvous_raft.server.api.forwarding import accept_batches
 from rendezvous_raft.server.api.registrations import Registrations
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc
 from rendezvous_raft.types import BranchId, Revision
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.server.api.authorization import Authorizer
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.failures import FailureReporter
+    from rendezvous_raft.server.api.routing import Routing
     from rendezvous_raft.server.api.rpcs import Call
 
 
@@ -41,9 +43,6 @@ AnswerT = TypeVar("AnswerT", bound=Answer)
 
 EVENTS_LEN_MAX = 500
 """Events in one message of a subscription. With the longest ids and locators they have 0.5 MB."""
-SINGLE_ENCODING_AGENTS = ("grpc-node", "tonic/")
-"""User agents that always get batches. Their parsers, protobuf.js and prost, fail on a field with
-an unexpected wire type, so they cannot read an event in two encodings."""
 
 DESCRIPTOR = pb.DESCRIPTOR.services_by_name["MetadataService"]
 
@@ -56,6 +55,7 @@ def rpcs(
     metrics: ServerMetrics | None = None,
     service: MetadataService | None = None,
     authorizer: Authorizer | None = None,
+    routing: Routing | None = None,
 ) -> dict[str, Rpc]:
     """Returns every method of the service by its name in the proto.
 
@@ -66,6 +66,7 @@ def rpcs(
         metrics: counts the items of `Execute`. None: nothing does.
         service: the methods, of which each call then passes one. None: a new `MetadataService`.
         authorizer: checks each item of `Execute`. None: nothing does.
+        routing: forwards the calls for other shards. None: the node refuses them.
     """
     one, several = Registrations(node).steps() if service is None else (None, None)
     service = service or MetadataService(node)
@@ -80,23 +81,8 @@ def rpcs(
         "WaitRequest": Rpc(service.wait_request, wait_s),
         "CheckRequest": Rpc(service.check_request, call_s),
     }
-    items = {
-        name: authorizer.item(rpc, DESCRIPTOR.full_name, name) if authorizer else rpc
-        for name, rpc in pipelined.items()
-    }
-    execute = ExecuteMethod(
-        items,
-        limits=node.limits,
-        clock=node.clock,
-        hurry=lambda: node.urgency.hurry(),
-        delay_s=lambda: node.replicator.delay_s,
-        reporter=reporter,
-        drain=drain,
-        metrics=metrics,
-    )
-    return {
+    methods = {
         **pipelined,
-        "Execute": Rpc(execute.execute, math.inf),
         "CheckRequestByRegions": Rpc(service.check_request_by_regions, call_s),
         "FetchDependencies": Rpc(service.fetch_dependencies, call_s),
         "DescribeRequest": Rpc(service.describe_request, call_s),
@@ -104,6 +90,27 @@ def rpcs(
         "WatchRequest": Rpc(service.watch_request, math.inf),
         "Subscribe": Rpc(service.subscribe, math.inf),
     }
+
+    def guarded(items: dict[str, Rpc]) -> dict[str, Rpc]:
+        return {
+            name: authorizer.item(rpc, DESCRIPTOR.full_name, name) if authorizer else rpc
+            for name, rpc in items.items()
+        }
+
+    execute = ExecuteMethod(
+        guarded(pipelined),
+        limits=node.limits,
+        clock=node.clock,
+        hurry=lambda: node.urgency.hurry(),
+        delay_s=lambda: node.replicator.delay_s,
+        reporter=reporter,
+        drain=drain,
+        metrics=metrics,
+        shards=routing,
+        routed=routing and guarded(routing.wrap(pipelined, are_items=True)),
+    )
+    methods = routing.wrap(methods) if routing else methods
+    return {**methods, "Execute": Rpc(execute.execute, math.inf)}
 
 
 class MetadataService:
@@ -295,12 +302,11 @@ class MetadataService:
 
         Ends when the client goes away, the node drains, or the client reads too slowly.
         """
-        agent = call.metadata("user-agent") or ""
-        is_batched = request.batches or any(name in agent for name in SINGLE_ENCODING_AGENTS)
+        accept_batches(request, call)
         batches = self._node.subscribe(convert.subscription_key(request))
         try:
             async for batch in batches:
-                if is_batched:
+                if request.batches:
                     for start in range(0, len(batch), EVENTS_LEN_MAX):
                         events = batch[start : start + EVENTS_LEN_MAX]
                         await call.write(self._identified(answers.subscription_events(events)))

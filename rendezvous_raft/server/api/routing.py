@@ -10,23 +10,33 @@ makes at most two hops. A single cluster forwards nothing.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import ANY, OneRound, Router, error_from_failure, shard_named_by
 from rendezvous_raft.errors import BranchNotFound, InvalidArgument, RendezvousError, Unavailable
 from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.server.api.failures import to_failure
-from rendezvous_raft.server.api.forwarding import Forwarder, accept_batches, choose_ids, send_map
+from rendezvous_raft.server.api.forwarding import (
+    Forwarder,
+    accept_batches,
+    choose_ids,
+    map_message,
+    send_map,
+)
 from rendezvous_raft.server.api.rpcs import Call
 from rendezvous_raft.shard_map import HOME, ShardMap, shard_of
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
+    from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.rpcs import Context, Method, Rpc
@@ -36,6 +46,8 @@ SENDER_KEY = "rendezvous-forwarded-by"
 """Metadata of a call that a node has forwarded: the name of that node's shard."""
 MAP_CHECK_S = 0.5
 """How often a subscription to all shards looks whether there are others."""
+MAP_TIMEOUT_S = 2.0
+"""How long another shard waits for the map of the home shard, before it uses its own copy."""
 BROKEN_S = 5.0
 """How long such a subscription continues with the other shards when one has failed."""
 _SYNCED = pb.SUBSCRIPTION_EVENT_KIND_SYNCED
@@ -86,6 +98,11 @@ class Routing:
             for name, rpc in rpcs.items()
         }
 
+    def map_for_clients(self) -> types.ShardMap | None:
+        """Returns the map. None: there is only one cluster."""
+        found = self.shards.map
+        return map_message(found) if found.version else None
+
     def is_own(self, request: Any) -> bool:
         """Returns whether an item of `Execute` needs no routing."""
         is_complete = getattr(request, "request_id", None) != ""
@@ -102,6 +119,8 @@ class Routing:
         shard = shard_named_by(request)
         if name in {"ListRequests", "Subscribe"} and shard and self.shards.map.version:
             self._check_known(shard)
+        if shard == ANY and name.startswith("Close") and len(self._names()) == 1:
+            shard = HOME
         if shard != ANY:
             response = await self._at(shard, name, request, call)
         elif name == "CloseBranch":
@@ -153,8 +172,22 @@ class Routing:
         self._forwarder.router.learn(found)
         return self._forwarder
 
+    def _newest_map(self) -> ShardMap:
+        """Returns the node's map, or a newer one that has come with the answers of other shards."""
+        own = self.shards.map
+        learned = own if self._forwarder is None else self._forwarder.router.map
+        return learned if learned.version > own.version else own
+
     def _names(self) -> list[str]:
-        return [shard.name for shard in self.shards.map.shards] or [HOME]
+        return [shard.name for shard in self._newest_map().shards] or [HOME]
+
+    async def _ask_home_for_map(self, call: Call) -> None:
+        if self.shards.name != HOME:
+            others, soon_s = self._others(), min(call.deadline_s, time.monotonic() + MAP_TIMEOUT_S)
+            with suppress(RendezvousError):  # while it is down, no shard can join
+                request = admin.GetShardMapRequest()
+                answer = await others.unary("GetShardMap", request, call.item(0, soon_s), HOME)
+                others.router.learn(ShardMap.from_message(answer.shard_map))
 
     # Closes
 
@@ -209,8 +242,11 @@ class Routing:
                     break
         finally:
             await _cancel(tasks)
+        if not set(self._names()) <= set(names):
+            missed = pb.CloseResult(failure=to_failure(Unavailable("a shard has joined; retry")))
+            best = {index: max(result, missed, key=_weight) for index, result in best.items()}
         response = pb.CloseBranchesResponse(results=[best[index] for index in sorted(best)])
-        if len(owners) == 1:  # no revision covers the closes of several shards
+        if len(owners) == 1 and owners[0].cluster_identity:  # no revision covers several shards
             response.revision = owners[0].revision
             response.cluster_identity = owners[0].cluster_identity
         return response
@@ -229,7 +265,8 @@ class Routing:
 
     async def _list(self, request: pb.ListRequestsRequest, call: Call) -> Message:
         """Returns a page of one shard after the other. A token is `SHARD:TOKEN`."""
-        shards = self.shards.map.shards
+        await self._ask_home_for_map(call)
+        shards = self._newest_map().shards
         names = [shard.name for shard in shards]
         name, mark, token = request.page_token.partition(":")
         if not mark:
@@ -256,6 +293,7 @@ class Routing:
 
     async def _subscribe(self, request: pb.SubscribeRequest, call: Call) -> None:
         """Merges the subscriptions to all shards. Ends when a shard joins or retires."""
+        await self._ask_home_for_map(call)
         names, loop = self._names(), asyncio.get_running_loop()
         timeout = asyncio.timeout(None)
 

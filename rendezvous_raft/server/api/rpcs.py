@@ -178,7 +178,7 @@ class RpcHandlers:
                 finally:
                     handled(status)
                     seconds.observe(time.perf_counter() - began_s)
-            metadata = reporter.trailing_metadata(error)
+            metadata = reporter.trailing_metadata(error, request)
             ending = context.abort(status_of(error), message_of(error), metadata)
             # The context keeps the exception that ends the call, and the exception keeps this frame
             # by its traceback. If the frame kept the context, or a `Call` with it, only the garbage

@@ -40,9 +40,9 @@ from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
 from rendezvous_raft.server.build import SERVICES, product_version
 from rendezvous_raft.server.gateway.batching import Batching
-from rendezvous_raft.server.gateway.settings import GatewayConfig, tls_files
+from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.server.process.grpc_server import create_grpc_server
-from rendezvous_raft.server.process.security import check_gateway, client_credentials
+from rendezvous_raft.server.process.security import check_gateway, client_credentials, tls_files
 from rendezvous_raft.shard_map import HOME
 
 if TYPE_CHECKING:
@@ -151,6 +151,16 @@ class Gateway:
             )
         )
 
+    def map_for_clients(self) -> ShardMap | None:
+        """Returns the map without endpoints: clients choose shards, but call the gateway."""
+        found = self._router.map
+        return map_message(found, with_endpoints=False) if found.version else None
+
+    def is_own(self, request: Any) -> bool:
+        """See `ShardView`. The methods of a gateway serve all shards."""
+        del request
+        return True
+
     def _handlers(self, forwarder: Forwarder) -> list[grpc.GenericRpcHandler]:
         metrics = ServerMetrics(
             self._registry, version=product_version(), python=platform.python_version()
@@ -169,7 +179,7 @@ class Gateway:
 
         async def get_shard_map(request: Any, call: Call) -> Any:
             await forwarder.unary("GetShardMap", request, call, ANY)  # the node checks the caller
-            return admin.GetShardMapResponse(shard_map=self._map_for_clients())
+            return admin.GetShardMapResponse(shard_map=self.map_for_clients())
 
         # The nodes apply their own limits, so these are the most that their settings allow.
         call_s = CALL_TIMEOUT_CEILING_MS / 1000
@@ -189,7 +199,7 @@ class Gateway:
             reporter=reporter,
             drain=self._drain,
             metrics=metrics,
-            shard_map=self._map_for_clients,
+            shards=self,
         )
         rpcs["Execute"] = Rpc(execute.execute, math.inf)
         admin_rpcs = {
@@ -203,11 +213,6 @@ class Gateway:
             handlers.for_service(admin_service.DESCRIPTOR, admin_rpcs),
             health.handler(lambda behaviour, _service, _name: behaviour),
         ]
-
-    def _map_for_clients(self) -> ShardMap | None:
-        """Returns the map without endpoints: clients choose shards, but call the gateway."""
-        found = self._router.map
-        return map_message(found, with_endpoints=False) if found.version else None
 
     async def _check_nodes(self, relay: Relay) -> None:
         while True:

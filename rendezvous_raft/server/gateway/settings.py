@@ -8,7 +8,6 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from rendezvous_raft.config import Address, BindAddress, DialAddress, Settings
-from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.urls import MASK
 
 
@@ -58,9 +57,3 @@ class GatewayConfig(Settings):
     def masked(self) -> dict[str, object]:
         """Returns every setting in a form that JSON can represent, with secrets masked."""
         return {**super().masked(), "grpc_tls_key": self.grpc_tls_key and MASK}
-
-
-def tls_files(config: Settings) -> ClientTlsFiles | None:
-    """Returns the files with which a gateway or a node calls nodes. None: plain text."""
-    paths = [getattr(config, f"grpc_tls_{name}") for name in ("client_ca", "cert", "key")]
-    return ClientTlsFiles(*map(str, paths)) if all(paths) else None

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.health import HealthChecks
     from rendezvous_raft.server.api.http import HttpServer
+    from rendezvous_raft.server.api.routing import Routing
     from rendezvous_raft.server.process.health_timer import HealthTimer
 
 TRANSFER_S_MAX = 2.0
@@ -93,6 +94,8 @@ class Server:
     """Where HTTP is served, with the port that was bound."""
     checks: HealthChecks
     access: Access
+    routing: Routing | None
+    """Has the connections to other shards."""
     health_timer: HealthTimer
     disk_failed: asyncio.Event
     """Set when the process must end, because its disk failed and what is on it is unknown."""
@@ -204,6 +207,8 @@ class Server:
             stack.callback(self.http_listener.close)
             stack.push_async_callback(self.http.close)
             stack.push_async_callback(self._close_node)
+            if self.routing is not None:
+                stack.push_async_callback(self.routing.close)
             stack.callback(self.health_timer.stop)
             stack.push_async_callback(self._stop_serving, None)
 

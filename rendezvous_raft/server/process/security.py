@@ -18,6 +18,7 @@ from rendezvous_raft.server.access.control import Access
 from rendezvous_raft.server.access.quotas import Quota, Quotas
 from rendezvous_raft.server.access.roles import Caller
 from rendezvous_raft.tls.certificates import Certificate, CertificateError, member_named
+from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.credentials import CredentialFiles, CredentialObserver, Credentials
 from rendezvous_raft.tls.identity import ClientRole, identity_of
 
@@ -167,6 +168,12 @@ def client_credentials(
     if found is not None:
         metrics.watch_expiry("grpc", found.expires_at_s)
     return found
+
+
+def tls_files(config: NodeConfig | GatewayConfig) -> ClientTlsFiles | None:
+    """Returns the files with which a gateway or a node calls nodes. None: plain text."""
+    paths = (config.grpc_tls_client_ca, config.grpc_tls_cert, config.grpc_tls_key)
+    return ClientTlsFiles(*map(str, paths)) if all(paths) else None
 
 
 def check_gateway(certificate: Certificate) -> None:

@@ -1,0 +1,68 @@
+"""The SDK of each release knows no shards, and still works with a request of any shard."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+
+import pytest
+from routing_world import id_in
+
+from rendezvous_raft import current_context
+from scripts.check_releases import RELEASES, MissingRelease, check_out
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+READER = """
+import json, os, sys
+from contextlib import closing
+import rendezvous_raft as rv
+
+assert rv.__file__.startswith(os.environ["PYTHONPATH"])
+with rv.Client(sys.argv[1], region="eu", timeout=60) as client:
+    with closing(client.subscribe("posts")) as events:
+        listed = [next(events).branch_id for _ in sys.argv[2:]]
+        assert next(events).kind is rv.SubscriptionEventKind.SYNCED
+    contexts = []
+    for text in sys.argv[2:]:
+        with rv.use_context(rv.RendezvousContext.decode(text)):
+            (branch,) = client.wait_request(service="posts", timeout=0.2).open_branches
+            assert branch.branch_id in listed
+            client.register_branch("mails", regions=["eu"], parent_branch_id=branch.branch_id)
+            assert client.close_branch(branch.branch_id, "eu").closed
+            assert not client.wait_request(service="posts", timeout=60).timed_out
+            assert client.check_request(service="mails").status is rv.Status.OPEN
+            contexts.append(rv.current_context().encode())
+    assert len(list(client.iter_requests())) == len(contexts)
+    print(json.dumps(contexts))
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_a_released_sdk_reads_a_request_of_any_shard(world, release, tmp_path):
+    try:
+        await asyncio.to_thread(check_out, release, tmp_path)
+    except MissingRelease as error:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(error))
+    home, _, retired = await world.shards("s2", "s3")
+    client, sent = world.sdk(home), []
+    for name in ("home", "s2", "s3"):
+        with client.request(id_in(name)):
+            await client.register_branch("posts", regions=["eu"])
+            sent.append(current_context())
+    await world.admin.retire("s3")
+    await retired.close()
+    reader = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", READER, home.grpc_address, *(one.encode() for one in sent)),
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        stdout=asyncio.subprocess.PIPE,
+    )
+    output, _ = await reader.communicate()
+    assert reader.returncode == 0
+    for before, text in zip(sent, json.loads(output), strict=True):
+        after = type(before).decode(text)
+        assert after.cluster_identity in {before.cluster_identity, ""}  # 294f089 drops it
+        assert (after.min_revision > before.min_revision, after.unacknowledged) == (True, ())
