@@ -9,12 +9,14 @@ import secrets
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from chaos import hostile, kill
+from chaos import hostile, kill, replicas
 from chaos.attacks import ATTACKS
 
 LINE_EVERY = 20
@@ -68,7 +70,24 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         help="the attacks to run [all]",
     )
     _add_common_arguments(command, "order of the attacks")
+    _add_replicate_commands(commands.add_parser)
     return parser.parse_args(arguments)
+
+
+def _add_replicate_commands(add_parser: Callable[..., argparse.ArgumentParser]) -> None:
+    for name, purpose, flag, default in (
+        ("kill", "kill replicas of an HTTP service, and compare their files", "--kills", 50),
+        ("memory", "watch the memory of such replicas under load", "--requests", 200_000),
+    ):
+        command = add_parser(
+            f"replicate-{name}",
+            help=purpose,
+            description=replicas.__doc__,
+            formatter_class=argparse.RawDescriptionHelpFormatter,
+            epilog="Exit status: 0 if the run passed, 1 if not.",
+        )
+        command.add_argument(flag, type=int, default=default, help=f"how many [{default}]")
+        _add_common_arguments(command, "choices of clients and victims")
 
 
 def _add_common_arguments(command: argparse.ArgumentParser, seeded: str) -> None:
@@ -109,6 +128,17 @@ def main() -> int:
             )
         )
         verdict, lines, values = killed.verdict(), kill.summary(killed), kill.as_values(killed)
+    elif options.command.startswith("replicate-"):
+        say = partial(print, flush=True)
+        outcome = asyncio.run(
+            replicas.kill(directory, seed=seed, kills=options.kills, say=say)
+            if options.command == "replicate-kill"
+            else replicas.memory(directory, seed=seed, requests=options.requests, say=say)
+        )
+        verdict = "fail" if outcome.problems else "pass"
+        lines = [f"{name}: {fact}" for name, fact in outcome.facts.items()]
+        lines += [*outcome.problems, verdict]
+        values = {**outcome.facts, "problems": outcome.problems, "verdict": verdict}
     else:
         plan = hostile.HostilePlan(
             seed=seed, data_dir=directory, minutes=options.minutes, attacks=options.only

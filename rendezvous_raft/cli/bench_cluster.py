@@ -1,4 +1,4 @@
-"""`rendezvous bench path`, `throughput`, `wait`, `memory` and `failover`."""
+"""`rendezvous bench path`, `throughput`, `wait`, `memory`, `failover` and `replicate`."""
 
 from __future__ import annotations
 
@@ -221,6 +221,35 @@ def memory(*, output_dir: Path, **options: object) -> None:
 def failover(*, kills: int, output_dir: Path) -> None:
     """Measure how long writes pause when the leader is killed."""
     _run(capacity.measure_failover, output_dir, kills=kills)
+
+
+@_command("replicate", "replicate --app-sleep 10ms", "replicate --clients 64 --reads local")
+@_number("--clients", (2, 4, 8, 16, 32, 64), 1_000, "Clients, which think for 200 ms.")
+@_duration("4s")
+@click.option(
+    "--app-sleep",
+    type=DURATION,
+    default="0ms",
+    help="Time that the application sleeps for each request. It then needs little CPU, so that"
+    " three copies fit on one machine.  [default: 0ms]",
+)
+@click.option(
+    "--reads",
+    type=click.Choice(("ordered", "linearizable", "local")),
+    default="ordered",
+    show_default=True,
+    help="How GET reaches the replicated application.",
+)
+def replicate(*, duration: float, app_sleep: float, output_dir: Path, **options: object) -> None:
+    """Measure what `rendezvous replicate` costs.
+
+    Repeats the experiment of Hermes: a log application gets POST, GET, and half of each, alone and
+    with three replicas. Also measures requests for which it does nothing. Fails if the files of the
+    replicas differ at the end.
+    """
+    from rendezvous_raft.bench.replicated_log import measure_replication  # noqa: PLC0415 - slow
+
+    _run(measure_replication, output_dir, seconds=duration, app_sleep_s=app_sleep, **options)
 
 
 def _run(

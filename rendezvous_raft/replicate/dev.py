@@ -69,10 +69,11 @@ class DevReplicas:
         self._base_port = base_port
         self._settings = dict(settings or {})
         self._undo = AsyncExitStack()
+        self._members: list[dict[str, str]] = []
 
     async def __aenter__(self) -> Self:
         async with self._undo:
-            members = [self._member(number) for number in range(self._count)]
+            members = self._members = [self._member(number) for number in range(self._count)]
             addresses = [self._listen_address(number) for number in range(self._count)]
             self._undo.push_async_callback(self._stop)
             for member, address in zip(members, addresses, strict=True):
@@ -85,6 +86,15 @@ class DevReplicas:
 
     async def __aexit__(self, *exception: object) -> None:
         await self._undo.aclose()
+
+    async def start_newcomer(self) -> dict[str, str]:
+        """Starts one more replica, and returns what `rendezvous cluster add` must know of it."""
+        member, address = self._member(len(self.replicas)), self._free_address()
+        self._members.append(member)
+        self._settings["join"] = True
+        self.replicas.append(self._prepare(member, address, self._members))
+        await self.replicas[-1].process.start()
+        return member
 
     def _free_address(self) -> str:
         while True:

@@ -1,4 +1,4 @@
-"""The engine, the server and the offline tools with a state machine that is a list of distinct words."""
+"""The engine, the server and the offline tools with a state machine of distinct words."""
 
 from __future__ import annotations
 
