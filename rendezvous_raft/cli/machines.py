@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rendezvous_raft.replicate.machine import KIND as HISTORY
 from rendezvous_raft.replication.machines import AnyKind
 from rendezvous_raft.replication.raft.log.files import StorageError
 from rendezvous_raft.replication.raft.tools.inspect import machine_at
 from rendezvous_raft.replication.store import STORE
 
-KINDS: tuple[AnyKind, ...] = (STORE,)
+KINDS: tuple[AnyKind, ...] = (STORE, HISTORY)
 
 
 def kind_at(path: Path) -> AnyKind:

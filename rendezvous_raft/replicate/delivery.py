@@ -321,20 +321,18 @@ class Delivery:
         request = self._log.history.requests.get(index)
         if request is None:
             raise Broken(f"request {index} is no longer kept, so the snapshot must be restored")
-        answer, digest = await self._execute(index, request)
-        self._digests += digest
-        if differ(digest, self._log.history.digests.get(index)):
-            raise self._diverged(index)
+        answer = await self._execute(index, request)
         self.delivered = index
         if request.key_expires_ms:
             self._answers.add(index, request.key_expires_ms, answer)
         self._answers.trim(self._log.history.time_ms)
         self._release(index, answer)
 
-    async def _execute(self, index: int, request: Request) -> tuple[Answer, bytes]:
-        """Returns the answer to a request, and the digest that is still to be reported."""
+    async def _execute(self, index: int, request: Request) -> Answer:
+        """Returns the answer to a request, and notes its digest."""
         if not request.message:
-            return Refusal(410, "skipped", "an operator has skipped the request").answer, UNCHECKED
+            self._digests += UNCHECKED
+            return Refusal(410, "skipped", "an operator has skipped the request").answer
         self._sent, started_s = index, time.monotonic()
         message = stamped(request.message, index=index, time=request.time_ms, seed=request.seed)
         try:
@@ -349,10 +347,14 @@ class Delivery:
         except Unanswered as error:
             if not await self._all_give_no_answer(index):
                 raise self._failed_at(index, self._app.ending() or _why(error)) from None
-            return _no_answer().answer, b""
+            return _no_answer().answer
         self._seconds.observe(time.monotonic() - started_s)
         is_unchecked = has_path(request.message, self._config.unchecked_paths)
-        return answer, UNCHECKED if is_unchecked else answer.digest()
+        digest = UNCHECKED if is_unchecked else answer.digest()
+        self._digests += digest
+        if differ(digest, self._log.history.digests.get(index)):
+            raise self._diverged(index)
+        return answer
 
     async def _all_give_no_answer(self, index: int) -> bool:
         """Returns whether closing the connection is how the application treats this request.

@@ -24,6 +24,7 @@ from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.server.build import MemberParts, build_member
 from rendezvous_raft.server.main import run_node
+from rendezvous_raft.server.process.lifecycle import Server
 from rendezvous_raft.types import Revision
 
 _POLICY = SnapshotPolicy(log_bytes_max=8 * MIB)
@@ -34,13 +35,18 @@ _SKIP, _SKIPPED = "skip-request", "skip-result"
 
 def run_replica(config: ReplicaConfig, command: Sequence[str], *, patience_s: float) -> int:
     """Runs a replica until SIGTERM or SIGINT. Returns the exit status, as `run_node` does."""
-    make = partial(Interceptor, config, command)
     return run_node(
         config,
-        build=lambda _: build_member(config, KIND, make, snapshot_policy=_POLICY),
+        build=lambda _: build_replica(config, command),
         on_ready=lambda _: None,
         patience_s=patience_s,
     )
+
+
+async def build_replica(config: ReplicaConfig, command: Sequence[str]) -> Server:
+    """Builds a replica on the running event loop. Nothing runs before `Server.start`."""
+    make = partial(Interceptor, config, command)
+    return await build_member(config, KIND, make, snapshot_policy=_POLICY)
 
 
 def ask_to_skip(data_dir: Path, index: int) -> str:
