@@ -8,6 +8,7 @@ import secrets
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
+from weakref import WeakSet
 
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
@@ -44,6 +45,8 @@ class Proxy:
         self.is_draining = False
         self._config, self._log, self._delivery, self._count = config, log, delivery, count
         self._in_progress = 0
+        self._lingering: WeakSet[asyncio.Task[None]] = WeakSet()
+        """Connections that discard the rest of a refused body, even after the client has left."""
         self._listener: asyncio.Server | None = None
         self._server = web.Server(
             self._serve,
@@ -66,6 +69,8 @@ class Proxy:
             await close_server(listener)
             self._server.pre_shutdown()
             await self._server.shutdown(max(timeout_s, 0.01))  # 0 would mean no limit
+            for task in self._lingering:
+                task.cancel()
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         index = None
@@ -82,6 +87,8 @@ class Proxy:
         finally:
             self._in_progress -= 1
         self._count(answer.error or "answered")
+        if not request.content.is_eof():
+            self._lingering.add(request.task)
         stays = request.keep_alive and request.content.is_eof() and not self.is_draining
         return _Verbatim(answer, index, stays_open=stays)
 

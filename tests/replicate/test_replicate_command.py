@@ -1,0 +1,122 @@
+"""`rendezvous replicate` as users run it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from replicas import APP, call, until
+
+from rendezvous_raft.cli.app import app
+from rendezvous_raft.cli.session import ExitCode
+from rendezvous_raft.replicate.application import located
+from rendezvous_raft.replicate.settings import ReplicaConfig
+
+pytestmark = pytest.mark.slow
+
+
+@asynccontextmanager
+async def rendezvous(*arguments):
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "rendezvous_raft", *arguments, stdout=pipe, stderr=pipe
+    )
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        await process.communicate()
+
+
+async def line_with(stream, text):
+    while text not in (line := (await stream.readline()).decode()):
+        assert line, f"the output ended without {text!r}"
+    return line
+
+
+def is_dead(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+async def test_dev_survives_a_killed_interceptor(tmp_path):
+    flags = ("--dev", "3", "--base-port", "0", "--json", "--data-dir", str(tmp_path))
+    async with rendezvous("replicate", *flags, "--", *APP, "child") as dev:
+        (replicas,) = json.loads(await dev.stdout.readline()).values()
+        assert [list(one) for one in replicas] == [["url", "pid", "app_dir"]] * 3
+        a, b, c = (one["url"].removeprefix("http://") for one in replicas)
+        homes = [Path(one["app_dir"]).parents[1] for one in replicas]
+        assert (await call(a, "POST /insert", b"a")).body == b"1"
+
+        os.kill(replicas[0]["pid"], signal.SIGKILL)
+        await until(lambda: all(map(is_dead, (homes[0] / "pids").read_text().split())))
+        while (reply := await call(b, "POST /insert", b"b", Idempotency_Key="k")).status > 500:
+            pass
+        assert reply.body == b"2"
+
+        config = str(homes[0] / "replica.toml")
+        assert config in await line_with(dev.stderr, "replica-1 has exited")
+        async with rendezvous("replicate", "-c", config, "--", *APP):
+            await line_with(dev.stderr, "replica-1 serves")
+            assert (await call(a, "GET /lines")).body == b"a\nb"
+            members = ReplicaConfig.load(Path(config)).members
+            endpoints = ",".join(member.grpc_address for member in members)
+            async with rendezvous("cluster", "digest", "--endpoints", endpoints) as digest:
+                assert await digest.wait() == 0
+            assert (await call(c, "GET /random")).status == 200
+            await line_with(dev.stderr, "diverged")
+        dev.terminate()
+        assert (await dev.stdout.read(), await dev.wait()) == (b"", 0)
+        pids = [pid for home in homes for pid in (home / "pids").read_text().split()]
+        await until(lambda: all(map(is_dead, pids)))
+
+
+async def test_dev_says_why_the_command_does_not_start():
+    flags = ("--dev", "1", "--base-port", "0")
+    async with rendezvous("replicate", *flags, "--", "sh", "-c", "echo no module; exit 7") as dev:
+        output = (await dev.stderr.read()).decode()
+        assert await dev.wait() == ExitCode.FAILED
+    assert "exited with status 7" in output
+    assert "| no module" in output
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ("-- app", "data_dir: set it"),
+        ("--data-dir d", "either the command"),
+        ("--data-dir d --app-address a:1 -- app", "either the command"),
+        ("--data-dir d --json -- app", "need --dev"),
+        ("--data-dir d --snapshot-command x -- app", "set both or none"),
+        ("--data-dir d --app-template . -- app", "must not contain data_dir"),
+        ("--data-dir d --listen-address 127.0.0.1:7600 -- app", "is also the grpc_address"),
+        ("--data-dir d --dev 3 --app-port 80 -- app", "--dev chooses app_port"),
+    ],
+)
+def test_wrong_flags_start_nothing(arguments, text, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    result = CliRunner().invoke(app, ["replicate", *arguments.split()])
+    assert result.exit_code == ExitCode.USAGE
+    assert text in " ".join(result.output.split())
+    assert not list(tmp_path.iterdir())
+
+
+def test_scripts_are_found_from_the_working_directory_and_data_is_not(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("server", "app.py", "data.db"):
+        Path(name).touch()
+    assert located(["./server", "app.py", "./data.db", "gone.py", "x" * 9_999]) == [
+        *(str(tmp_path / name) for name in ("server", "app.py")),
+        *("./data.db", "gone.py", "x" * 9_999),
+    ]

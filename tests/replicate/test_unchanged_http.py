@@ -1,0 +1,139 @@
+"""What a client sends reaches the application as it is, and so does the answer on its way back."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import random
+import re
+from contextlib import closing
+
+import pytest
+from replicas import running, send
+
+from rendezvous_raft.config import Address
+from rendezvous_raft.replicate import messages
+
+pytestmark = pytest.mark.slow
+
+ADDED = rb"Rendezvous-Index: \d+\r\nRendezvous-Time: \d+\r\nRendezvous-Seed: \d+\r\n"
+BINARY = bytes(range(256)) + b"\r\n\r\n0\r\n\r\n"
+ZIPPED = gzip.compress(b"text" * 100, mtime=0)
+
+
+def sized(body):
+    return b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+def as_sent(echo):
+    """Returns what the application got, without the headers that every delivery has."""
+    message, count = re.subn(ADDED + rb"Connection: close\r\n", b"", echo, count=1)
+    assert count == 1, echo[:200]
+    return message
+
+
+@pytest.fixture
+async def replica(tmp_path):
+    async with running(tmp_path, 1) as (only,):
+        yield only
+
+
+async def test_requests_arrive_unchanged(replica, seed):
+    targets = [b"//a//b/", b"/a/../b/./c", b"/%2f%2F%7e%41%zz%", b"/?", b"/a?b=c+d&b=%20;e#f"]
+    targets += [b"/caf\xc3\xa9", b"/a[1]|{b}^", b"http://app/absolute", b"/" + b"x" * 20_000]
+    same = [
+        *(b"GET %b HTTP/1.1\r\nHost: app\r\n\r\n" % target for target in targets),
+        b"OPTIONS * HTTP/1.1\r\nHost: app\r\n\r\n",
+        b"GET /old HTTP/1.0\r\n\r\n",
+        b"POST /none HTTP/1.1\r\nHost: app\r\n\r\n",
+        b"GET / HTTP/1.1\r\nhOST: app\r\nA: 1\r\nB: \r\na: 2\r\nA: 1\r\nC: caf\xe9\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: app\r\nCookie: " + b"c" * 20_000 + b"\r\nCookie: d\r\n\r\n",
+        b"DELETE / HTTP/1.1\r\nHost: app\r\n" + sized(BINARY),
+        b"PUT / HTTP/1.1\r\nHost: app\r\nContent-Encoding: gzip\r\n" + sized(ZIPPED),
+        b"POST / HTTP/1.1\r\nHost: app\r\n" + sized(random.Random(seed).randbytes(1024 * 1024)),
+    ]
+    post = b"POST / HTTP/1.1\r\nHost: app\r\n"
+    changed = {
+        post + b"Transfer-Encoding: chunked\r\n\r\n2\r\n\0a\r\n1;x=y\r\nb\r\n0\r\n\r\n": b"\0ab",
+        post + b"Connection: X, Content-Length\r\nX: 1\r\nKeep-Alive: 5\r\n" + sized(b"a"): b"a",
+        post + b"Connection: Upgrade\r\nUpgrade: h2c\r\n" + sized(b"h2"): b"h2",
+        post + b"Rendezvous-Seed: 1\r\nRendezvous-Time: 1\r\n" + sized(b""): b"",
+    }
+    for message in same:
+        assert as_sent((await send(replica.address, message)).body) == message
+    for message, body in changed.items():
+        assert as_sent((await send(replica.address, message)).body) == post + sized(body)
+
+
+async def test_answers_arrive_unchanged(replica):
+    same = [
+        b"200 OK\r\n" + sized(BINARY),
+        b"200 OK\r\nSet-Cookie: a=1\r\nx-low: caf\xe9\r\nSet-Cookie: b=2, c\r\n" + sized(b""),
+        b"200 OK\r\nContent-Encoding: gzip\r\n" + sized(ZIPPED),
+        b"302 Found\r\nLocation: /insert\r\n" + sized(b"moved"),
+        b"204 No Content\r\n\r\n",
+        b'304 Not Modified\r\nETag: "1"\r\nContent-Length: 70\r\n\r\n',
+        b"418 Short and stout\r\n" + sized(b"tea"),
+        b"503 \r\n" + sized(b"busy"),
+    ]
+    framed = {
+        b"HTTP/1.0 200 OK\r\n\r\nuntil the end": b"until the end",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n0\r\n\r\n": b"ab",
+        b"HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 200 OK\r\nKeep-Alive: 5\r\n" + sized(b"c"): b"c",
+    }
+    cases = {b"HTTP/1.0 " + answer: answer for answer in same}
+    cases |= {answer: b"200 OK\r\n" + sized(body) for answer, body in framed.items()}
+    for index, (given, expected) in enumerate(cases.items(), 1):
+        reply = await replica.call("POST /raw", given)
+        head = reply.head.removesuffix(b"Rendezvous-Index: %d\r\n" % index)
+        assert head + b"\r\n" + reply.body == b"HTTP/1.1 " + expected
+    assert replica.lines == []  # nobody has followed the redirect
+
+
+async def test_one_connection_serves_head_and_continue(replica):
+    await replica.call("POST /insert", b"seven!!")
+    address = Address.parse(replica.address)
+    reader, writer = await asyncio.open_connection(address.host, address.port)
+    with closing(writer):
+        writer.write(b"HEAD /lines HTTP/1.1\r\nHost: app\r\n\r\n")
+        assert b"Content-Length: 7\r\n" in await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"POST /insert HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\n")
+        writer.write(b"Connection: close\r\nContent-Length: 1\r\n\r\n")
+        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+        writer.write(b"a")
+        assert (await reader.read()).endswith(b"Connection: close\r\n\r\n2")
+
+
+async def test_refused_requests_change_nothing(replica):
+    post, large = b"POST /insert HTTP/1.1\r\nHost: app\r\n", bytes(1024 * 1024 + 1)
+    refused = {
+        post + sized(large): 413,
+        post + b"Expect: 100-continue\r\nContent-Length: 99999999999\r\n\r\n": 413,
+        post + b"Transfer-Encoding: chunked\r\n\r\n100001\r\n" + large + b"\r\n0\r\n\r\n": 413,
+        post + b"Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n": 501,
+        post + b"Accept: text/event-stream\r\n\r\n": 501,
+        post + b"Rendezvous-Read: any\r\n\r\n": 400,
+        post + b"Rendezvous-Index: -1\r\n\r\n": 400,
+    }
+    for message, status in refused.items():
+        reply = await send(replica.address, message)
+        assert (reply.status, bool(reply.header("Rendezvous-Error"))) == (status, True)
+    address = Address.parse(replica.address)
+    _, writer = await asyncio.open_connection(address.host, address.port)
+    writer.write(post + b"Content-Length: 9\r\n\r\nhalf")
+    writer.close()
+    await writer.wait_closed()
+    reply = await replica.call("GET /lines")
+    assert (reply.body, reply.header("Rendezvous-Index")) == (b"", "1")
+
+
+async def test_streams_and_huge_answers_are_refused_and_the_service_goes_on(replica, monkeypatch):
+    monkeypatch.setattr(messages, "ANSWER_BYTES_MAX", 10)
+    for answer, code in {
+        b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata": "stream",
+        b"HTTP/1.0 200 OK\r\n\r\neleven bytes": "answer_too_large",
+        b"HTTP/1.0 200 OK\r\nContent-Length: 5\r\n\r\nhalf": "no_answer",
+    }.items():
+        reply = await replica.call("POST /raw", answer)
+        assert (reply.status, reply.header("Rendezvous-Error")) == (502, code)
+    assert (await replica.call("POST /insert", b"a")).body == b"1"
