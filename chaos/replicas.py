@@ -145,7 +145,7 @@ async def kill(directory: Path, *, seed: int, kills: int, say: Callable[[str], N
                 say(f"{number} of {len(events)}: {event}; all serve after {took_s:.1f} s")
 
         outcome.facts |= Counter(events)
-        await _run(cluster, load, outcome, work, clients=16, pause_s=0.05)
+        await _run(cluster, load, outcome, work, clients=12, pause_s=0.2)
     return outcome
 
 

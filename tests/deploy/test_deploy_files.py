@@ -55,6 +55,7 @@ def test_all_files_name_the_same_version() -> None:
     for name, text in (
         ("Dockerfile", f"ARG VERSION={version}\n"),
         ("deploy/docker/compose.yaml", f"image: rendezvous-raft:{version}\n"),
+        ("deploy/kubernetes/replicate.yaml", f"image: rendezvous-raft:{version}\n"),
         ("deploy/helm/rendezvous/Chart.yaml", f"version: {version}\nappVersion: {version}\n"),
     ):
         assert text in (root / name).read_text(encoding="utf-8"), name

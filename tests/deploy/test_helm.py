@@ -208,7 +208,7 @@ def container(host: str, pod: dict[str, Any], objects: dict[str, Any], tls: Path
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
     for mount in spec["volumeMounts"]:
         path, volume = mount["mountPath"], volumes.get(mount["name"])
-        if volume is None:
+        if volume is None or "emptyDir" in volume:
             directories.append(path)
         elif mount["name"] == "settings" and "configMap" in volume:
             name = volume["configMap"]["name"]
@@ -368,6 +368,10 @@ def api_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
 )
 @pytest.mark.usefixtures("api_server")
 def test_kubernetes_accepts_all_objects_and_an_upgrade_keeps_the_roles(tmp_path: Path) -> None:
+    plain = tmp_path / "plain"  # a chart only to hand the plain manifests to the API server
+    shutil.copytree(HELM.parent / "kubernetes", plain / "templates")
+    (plain / "Chart.yaml").write_text("{apiVersion: v2, name: plain, version: 1.0.0}", "utf-8")
+    assert "unknown field" not in helm("install", "log", str(plain), "--create-namespace").stderr
     chart = str(HELM / "rendezvous")
     helm("install", "shop", chart, "--create-namespace", values="insecure: true")
     helm("upgrade", "shop", chart, "--set", "replicas=5", values=EVERYTHING)
