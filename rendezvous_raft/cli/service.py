@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from rendezvous_raft.cli.all_nodes import session_for, shards_at
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, fail, run, session_of, shared_options
@@ -56,13 +57,18 @@ def list_services(ctx: click.Context, /, *, timeout: float | None) -> None:
 def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float | None) -> None:
     """Forget a service that is retired, or that a monitor has announced by mistake.
 
-    Stop its monitors first, or they announce it again. Its branches stay as they are.
+    Stop its monitors first, or they announce it again. Its branches stay as they are. All shards
+    forget it.
     """
     session = session_of(ctx)
 
     async def work() -> tuple[str, ...]:
-        async with session.connect(session.endpoints) as client:
-            return await client.forget_service(name, region=region, timeout=timeout)
+        forgotten: dict[str, None] = {}
+        for one in [session_for(session, shard) for shard in await shards_at(session)] or [session]:
+            async with one.connect(one.endpoints) as client:
+                found = await client.forget_service(name, region=region, timeout=timeout)
+            forgotten |= dict.fromkeys(found)
+        return tuple(forgotten)
 
     regions = run(session, work, writes=True)
     if not regions:

@@ -40,6 +40,7 @@ class Answer(Protocol):
 
 
 AnswerT = TypeVar("AnswerT", bound=Answer)
+ClosedT = TypeVar("ClosedT", pb.CloseBranchResponse, pb.CloseBranchesResponse)
 
 EVENTS_LEN_MAX = 500
 """Events in one message of a subscription. With the longest ids and locators they have 0.5 MB."""
@@ -131,14 +132,17 @@ class MetadataService:
         )
         return response
 
-    def _identified_by_closes(self, response: AnswerT, closes: Iterable[pb.CloseSpec]) -> AnswerT:
+    def _identified_by_closes(self, response: ClosedT, closes: Iterable[pb.CloseSpec]) -> ClosedT:
         """Adds the identity for the requests of closes, unless they have several."""
         node = self._node
         if not node.shards.map.version:
             return self._identified(response)
         requests = (one.request_id or node.request_of(BranchId(one.branch_id)) for one in closes)
         identities = {node.shards.identity_for(one) for one in requests if one}
-        response.cluster_identity = identities.pop() if len(identities) == 1 else 0
+        if len(identities) == 1:
+            response.cluster_identity = identities.pop()
+        else:
+            response.revision = 0  # a context would take it for one of its own shard
         return response
 
     async def register_request(
