@@ -21,6 +21,8 @@ from rendezvous_raft.propagation.calls import dropped_contexts
 from rendezvous_raft.scaling.ceilings import Ceilings
 from rendezvous_raft.scaling.metrics import ScalerMetrics
 from rendezvous_raft.server.build import Metrics
+from rendezvous_raft.server.gateway.process import Gateway
+from rendezvous_raft.server.gateway.settings import GatewayConfig
 
 TARGET = Path(__file__).resolve().parent.parent / "docs" / "metrics.md"
 PAGE = """\
@@ -39,6 +41,12 @@ share the label `other`. Ids are never labels.
 ## Monitors
 
 {monitors}
+
+## Gateways
+
+A [gateway](gateway.md) has these, and the `rendezvous_grpc_server_*` metrics of a node.
+
+{gateways}
 
 ## Scalers
 
@@ -84,6 +92,7 @@ def page() -> str:
     return PAGE.format(
         nodes=table(Metrics.create(names_max=1).registry._registry),
         monitors=table(monitors._registry),
+        gateways=table(Gateway(GatewayConfig(endpoints=("127.0.0.1:7600",)))._registry),
         scalers=table(scalers._registry),
         applications=table(REGISTRY),
     )

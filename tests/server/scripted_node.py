@@ -35,6 +35,7 @@ from rendezvous_raft.node.calls import (
 )
 from rendezvous_raft.node.node import NodeStatistics
 from rendezvous_raft.node.ports import ClusterStatus, MemberStatus, SnapshotInfo
+from rendezvous_raft.shard_map import HOME, ShardMap
 from rendezvous_raft.types import BranchId, RequestId, Revision, Role, Status, WaitOutcome
 
 MEMBERS = (
@@ -142,6 +143,12 @@ class ScriptedNode:
         self.urgency = SimpleNamespace(hurry=lambda: self.steps.append("hurry"))
         self.name, self.region = "n1", "eu"
         self.cluster_identity = 0x9F3A51C07BE2D486
+        self.shards = SimpleNamespace(
+            name=HOME,
+            map=ShardMap(),
+            identity_for=lambda _request_id: self.cluster_identity,
+            refuse_foreign=lambda _request_id: None,
+        )
         self.clock = ManualClock()
         self.ids = CountingIds()
         self.limits = NodeLimits()
