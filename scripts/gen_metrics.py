@@ -92,7 +92,7 @@ def page() -> str:
     return PAGE.format(
         nodes=table(Metrics.create(names_max=1).registry._registry),
         monitors=table(monitors._registry),
-        gateways=table(Gateway(GatewayConfig(endpoints=("127.0.0.1:7600",)))._registry),
+        gateways=table(Gateway(GatewayConfig(endpoints=("127.0.0.1:7600",)))._registry._registry),
         scalers=table(scalers._registry),
         applications=table(REGISTRY),
     )
