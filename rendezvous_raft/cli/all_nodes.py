@@ -133,7 +133,7 @@ async def ask_shards(session: Session) -> dict[str, tuple[MemberAnswer, ...]]:
 
 
 async def shards_at(session: Session) -> tuple[Shard, ...]:
-    """Returns the shards, or none for a single cluster. Works without a leader or the home shard."""
+    """Returns the shards, or none for a single cluster. Needs no leader and no home shard."""
     async with session.connect(session.endpoints) as client:
         found = await client.shard_map(timeout=ASK_TIMEOUT_S * len(session.endpoint_list))
     if home := found.get(HOME):  # the copies of other shards may be stale

@@ -151,7 +151,9 @@ def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None
             del files[shard.name]
     columns = ("shard", "file", "revision", "size_bytes", "sha256")
     rows = tuple(tuple(str(one[key]) for key in columns) for one in saved)
-    session.print_answer({"shards": saved, "complete": not files}, Table(columns, rows), lines=saved)
+    session.print_answer(
+        {"shards": saved, "complete": not files}, Table(columns, rows), lines=saved
+    )
     if files:
         raise fail(
             session,

@@ -9,7 +9,13 @@ from dataclasses import dataclass
 
 import click
 
-from rendezvous_raft.cli.all_nodes import ASK_TIMEOUT_S, MemberAnswer, ask_as_allowed, ask_shards, leader_of
+from rendezvous_raft.cli.all_nodes import (
+    ASK_TIMEOUT_S,
+    MemberAnswer,
+    ask_as_allowed,
+    ask_shards,
+    leader_of,
+)
 from rendezvous_raft.cli.backup import recover, take
 from rendezvous_raft.cli.check_perf import perf
 from rendezvous_raft.cli.options import DURATION
@@ -105,7 +111,11 @@ def health(ctx: click.Context, /, *, local: bool, wait: float) -> None:
     end_s = time.monotonic() + wait
 
     async def ask() -> dict[str, tuple[MemberAnswer, ...]]:
-        return {"": await ask_as_allowed(session, only_first=True)} if local else await ask_shards(session)
+        return (
+            {"": await ask_as_allowed(session, only_first=True)}
+            if local
+            else await ask_shards(session)
+        )
 
     while True:
         names, answers = _flatten(run(session, ask, writes=False))
@@ -179,7 +189,16 @@ def status(ctx: click.Context, /, *, wide: bool) -> None:
                 "applied", "log", "requests", "open", "waits", "state", "version", "health",
                 "problem")  # fmt: skip
     table = Table(headings, tuple(_status_row(answer) for answer in answers))
-    usual = ("name", "region", "gRPC", "role", "revision", "waits", "health", *["shard"] * any(names))
+    usual = (
+        "name",
+        "region",
+        "gRPC",
+        "role",
+        "revision",
+        "waits",
+        "health",
+        *["shard"] * any(names),
+    )
     table, fields = _with_shards(names, table, [_status_fields(answer) for answer in answers])
     leader = leader_of(home)
     session.print_answer(

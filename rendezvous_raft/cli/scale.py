@@ -26,6 +26,7 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.config import Address
+from rendezvous_raft.limits import SHARDS_MAX
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.scaling.ceilings import UNITS, Ceilings
@@ -36,7 +37,6 @@ from rendezvous_raft.scaling.providers import CommandProvider, LocalProvider, Pr
 from rendezvous_raft.scaling.scaler import Scaler, shards_of
 from rendezvous_raft.types import identity_text
 
-SHARDS_MAX = 64
 _Decorator = Callable[[Any], Any]
 
 

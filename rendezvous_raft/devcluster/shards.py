@@ -56,9 +56,9 @@ async def running_shards(
                 watches=(),
             )
             shards[name] = await stack.enter_async_context(DevCluster(own, report=report))
-        joining = (name for name in names if states.get(name) is not ShardState.RETIRING)
-        for name in joining:
-            await admin.add(name, shards[name].endpoints.split(","))
+        for name, shard in shards.items():  # also those of the map: their ports may be new
+            if states.get(name) is not ShardState.RETIRING and (name != HOME or states):
+                await admin.add(name, shard.endpoints)
         yield shards
 
 

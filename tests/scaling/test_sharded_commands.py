@@ -26,7 +26,10 @@ def dev(directory, *flags):
     command += ["--data-dir", str(directory), "--json", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
-            yield {name: one for name, (one,) in json.loads(process.stdout.readline())["shards"].items()}
+            yield {
+                name: one
+                for name, (one,) in json.loads(process.stdout.readline())["shards"].items()
+            }
         finally:
             process.terminate()
 
@@ -51,7 +54,11 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
         for node in (home, other):
             status, found = ask(node, "cluster", "status")
             members = [(one["shard"], one["name"]) for one in found["members"]]
-            assert (status, found["leader"], members) == (0, "n1", [("home", "n1"), ("s2", "s2-n1")])
+            assert (status, found["leader"], members) == (
+                0,
+                "n1",
+                [("home", "n1"), ("s2", "s2-n1")],
+            )
         shown = ask(home, "request", "show", max(ids, key=len))[1]
         assert [one["name"] for one in shown["nodes"]] == ["s2-n1"]
         status, found = ask(other, "snapshot", "save", str(tmp_path / "b"))
@@ -65,7 +72,11 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
         status, found = ask(home, "check", "health")
         assert (status, [one["healthy"] for one in found["members"]]) == (1, [True, False])
         status, found = ask(home, "snapshot", "save", str(tmp_path / "c"))
-        assert (status, found["complete"], [p.name for p in tmp_path.glob("c*")]) == (1, False, ["c"])
+        assert (status, found["complete"], [p.name for p in tmp_path.glob("c*")]) == (
+            1,
+            False,
+            ["c"],
+        )
 
 
 @pytest.mark.parametrize(
