@@ -89,7 +89,7 @@ class Versions:
         self._proposed += 1
         command_id = CommandId(b"v%06d" % self._proposed)
         engine = host.running.engine
-        state, known = engine.state.state, engine.status().command_version
+        state, known = engine.state.state, min(engine.status().command_version, EVIDENCE_VERSION)
         if host.is_leader and known > state.version:
             return ActivateVersion(command_id, known)
         is_upgraded = state.version >= EVIDENCE_VERSION
