@@ -75,6 +75,9 @@ class Rig:
     def execute_ended(self):
         pass
 
+    def shards_reported(self, message: bytes) -> None:
+        pass
+
     def answered(self, delay_s):
         pass
 

@@ -82,6 +82,7 @@ RETRIED = [
     errors.Unreachable("x"),
     errors.NoLeader("x"),
     errors.Draining("x"),
+    errors.WrongShard("x"),
     errors.DeadlineExceeded("x"),
     errors.LeaderChanged("x"),
     errors.ProposalTimeout("x"),

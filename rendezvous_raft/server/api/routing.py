@@ -117,7 +117,7 @@ class Routing:
         if name.startswith("Register") and not request.request_id:
             choose_ids(name, request, call, self._others().router)
         shard = shard_named_by(request)
-        if name in {"ListRequests", "Subscribe"} and shard and self.shards.map.version:
+        if name in {"ListRequests", "Subscribe"} and shard not in {ANY, HOME}:
             self._check_known(shard)
         if shard == ANY and name.startswith("Close") and len(self._names()) == 1:
             shard = HOME
@@ -294,17 +294,8 @@ class Routing:
     async def _subscribe(self, request: pb.SubscribeRequest, call: Call) -> None:
         """Merges the subscriptions to all shards. Ends when a shard joins or retires."""
         await self._ask_home_for_map(call)
-        names, loop = self._names(), asyncio.get_running_loop()
-        timeout = asyncio.timeout(None)
-
-        def check() -> None:
-            nonlocal timer
-            if self._names() == names:
-                timer = loop.call_later(MAP_CHECK_S, check)
-            else:
-                timeout.reschedule(0)
-
-        timer = loop.call_later(MAP_CHECK_S, check)
+        names, timeout = self._names(), asyncio.timeout(None)
+        watcher = asyncio.create_task(self._end_at_change(names, timeout))
         try:
             async with timeout:
                 if len(names) == 1:
@@ -314,7 +305,12 @@ class Routing:
         except TimeoutError:
             raise Unavailable("a shard has joined or retired; subscribe again") from None
         finally:
-            timer.cancel()
+            watcher.cancel()
+
+    async def _end_at_change(self, names: list[str], timeout: asyncio.Timeout) -> None:
+        while self._names() == names:  # noqa: ASYNC110 - the map is part of the replicated state
+            await asyncio.sleep(MAP_CHECK_S)
+        timeout.reschedule(0)
 
     async def _merge(self, names: list[str], request: pb.SubscribeRequest, call: Call) -> None:
         accept_batches(request, call)
