@@ -240,6 +240,7 @@ def run_scaler(
         provider = LocalProvider(local.absolute())
     elif local is not None or provider is None:
         raise click.UsageError("give either --provider or --local")
+    configure_logs(level="info", style="json" if session.is_json else "console")
     registry = MetricsRegistry()
     registry.add_process()
     admin = ShardAdmin(session.connect, session.endpoints)
@@ -252,7 +253,6 @@ def run_scaler(
         interval_s=numbers["interval"],
         drain_s=numbers["drain"],
     )
-    configure_logs(level="info", style="json" if session.is_json else "console")
     run(session, lambda: _serve(session, scaler, registry, http_address), writes=False)
 
 

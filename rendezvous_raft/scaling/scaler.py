@@ -78,6 +78,8 @@ class Scaler:
         self._is_own = False
         """Whether this scaler has written `_note`."""
         self._spare_since_s = math.inf
+        self._draining_since_s = math.inf
+        self._has_drained = asyncio.Event()
         self._work: asyncio.Task[None] | None = None
         self.reason = "starting"
         """What the scaler does, or why it does nothing."""
@@ -117,10 +119,12 @@ class Scaler:
         if home.note != self._note:
             await self._abandon()
             self._note, self._note_since_s, self._is_own = home.note, now_s, False
-        unchanged_s = now_s - self._note_since_s
-        step = step_in(home.note)
+        unchanged_s, step = now_s - self._note_since_s, step_in(home.note)
+        leaving = home.map.get(step.shard) if step and step.action == "retire" else None
+        is_draining = leaving is not None and leaving.state is ShardState.DRAINING
         is_spare = step is None and has_spare(self._policy, shards)
         self._spare_since_s = min(self._spare_since_s, now_s) if is_spare else math.inf
+        self._draining_since_s = min(self._draining_since_s, now_s) if is_draining else math.inf
         if step is None:
             spare_s = max(0.0, now_s - self._spare_since_s)
             decision = decide(self._policy, shards, rested_s=unchanged_s, spare_s=spare_s)
@@ -129,16 +133,15 @@ class Scaler:
             self._log.info("decided", **asdict(step), why=decision.reason, load=round(shards.load))
         elif not self._is_own and unchanged_s < LEASE_INTERVALS * self._interval_s:
             return f"another scaler has begun to {step.action} {step.shard}"
-        elif step.action == "retire" and self._is_needed_again(step.shard, home, shards):
+        elif is_draining and self._policy.needed(shards.load) > len(shards.active):
             await self._abandon()
             step = Step("add", step.shard)
             home = await self._admin.describe()  # the hand-over may just have begun
-        return await self._advance(step, home)
-
-    def _is_needed_again(self, name: str, home: ShardDescription, shards: Shards) -> bool:
-        listed = home.map.get(name)
-        is_draining = listed is not None and listed.state is ShardState.DRAINING
-        return is_draining and self._policy.needed(shards.load) > len(shards.active)
+        elif is_draining and shards.silent:  # the load may have returned
+            problem = f"; metrics are missing for {', '.join(shards.silent)}{problem}"
+        elif now_s - self._draining_since_s >= self._drain_s:
+            self._has_drained.set()
+        return await self._advance(step, home) + problem
 
     async def _advance(self, step: Step, home: ShardDescription) -> str:
         """Claims or renews a step in the map and works on it, or records that it is done."""
@@ -157,6 +160,7 @@ class Scaler:
             self._metrics.step_done(step.action)
             return f"done: {step.action} {step.shard}"
         if self._work is None:
+            self._has_drained.clear()
             self._work = asyncio.create_task(self._take(step, home))
         return f"in progress: {step.action} {step.shard}"
 
@@ -171,7 +175,7 @@ class Scaler:
             return
         if serves:
             await self._admin.drain(name)
-            await asyncio.sleep(self._drain_s)
+            await self._has_drained.wait()
         await self._admin.retire(name)
         await self._provider.stop(name)
 

@@ -29,7 +29,7 @@ class World:
     """Plays Prometheus and the provider."""
 
     def __init__(self, stack):
-        self.stack, self.now_s, self.load, self.drain_s = stack, 0.0, 0.0, 0.0
+        self.stack, self.now_s, self.load = stack, 0.0, 0.0
         self.admin = ShardAdmin(AsyncClient, stack.enter_context(TestServer()).address)
         self.running, self.calls, self.scalers = {}, [], []
         self.before = None
@@ -44,7 +44,7 @@ class World:
                 policy=POLICY,
                 metrics=ScalerMetrics(MetricsRegistry(), Ceilings(100), target=1),
                 interval_s=1,
-                drain_s=self.drain_s,
+                drain_s=0,
                 clock=lambda: self.now_s,
             )
         )
@@ -151,14 +151,18 @@ async def test_a_gap_in_the_metrics_restarts_the_wait(world):
     assert not world.running
 
 
-async def test_a_draining_shard_returns_when_the_load_does(world):
-    world.drain_s = 3_600
+async def test_a_draining_shard_outlasts_a_gap_and_returns_with_the_load(world):
     scaler = world.scaler()
     for world.load in (150, 10):
         await world.finish(scaler)
     world.now_s += 30
-    while (await world.states())["auto1"] != "draining":
+    await scaler.look()
+    world.load = None
+    while "metrics are missing" not in scaler.reason:
         await scaler.look()
+    for _ in range(10):
+        await scaler.look()
+    assert (await world.states())["auto1"] == "draining"
     world.load = 150
     await world.finish(scaler)
     assert (await world.states(), world.calls[1:]) == ({"home": "active", "auto1": "active"}, [])
