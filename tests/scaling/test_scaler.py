@@ -126,8 +126,8 @@ async def test_a_step_outlives_its_scaler(world, action):
         await asyncio.Event().wait()
 
     world.before = hang
-    await first.look()
-    await reached.wait()
+    while not reached.is_set():
+        await first.look()
     world.before, world.load, second = None, None, world.scaler()
     for _ in range(3):  # while the first one renews its claim, the second one waits
         await second.look()
