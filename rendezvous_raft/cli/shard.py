@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rendezvous_raft import errors
+from rendezvous_raft.cli.all_nodes import shards_at
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import Session, confirm, examples, run, session_of, shared_options
@@ -57,7 +58,12 @@ def list_shards(ctx: click.Context, /, *, with_retired: bool, timeout: float | N
         return entry | {"requests": found.requests, "branches_open": found.branches_open}
 
     async def work() -> list[dict[str, object]]:
-        home = await admin.describe()
+        try:
+            home = await admin.describe()
+        except errors.Unavailable:
+            if not (copied := await shards_at(session)):  # another shard has a copy of the map
+                raise
+            return await asyncio.gather(*map(measured, copied))
         endpoints = tuple(map(Endpoint, session.endpoint_list))
         shards = home.map.shards or (Shard(HOME, ShardState.ACTIVE, home.identity, endpoints),)
         return await asyncio.gather(*map(measured, shards + (home.retired if with_retired else ())))

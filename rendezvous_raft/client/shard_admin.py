@@ -163,8 +163,8 @@ class ShardAdmin:
             if problem := _why_not(name, found, home, force=force):
                 raise errors.InvalidArgument(f"the cluster at {address} {problem}")
             if old is not None and found.sealed:  # it can only be handed over
-                state = old.state if old.state is ShardState.RETIRING else ShardState.DRAINING
-                return Shard(name, state, old.identity, reached)
+                leaving = old.state if old.state is ShardState.RETIRING else ShardState.DRAINING
+                return Shard(name, leaving, old.identity, reached)
             state = ShardState.ACTIVE if name == HOME else ShardState.JOINING
             if old is not None and old.state is not ShardState.DRAINING:
                 state = old.state
@@ -271,8 +271,9 @@ class ShardAdmin:
                 except (errors.Unavailable, errors.OutcomeUnknown, TimeoutError) as error:
                     is_stuck = (await self.describe()).parts_adopted.get(shard.name, 0) == furthest
                     if is_stuck and _now_s() > give_up_s:
+                        cause = str(error) or "no answer"
                         raise errors.OutcomeUnknown(
-                            f"the hand-over of {shard.name} has stopped: {error or 'no answer'}."
+                            f"the hand-over of {shard.name} has stopped: {cause}."
                             " Its requests may be unavailable until you remove it again"
                         ) from error
                     await asyncio.sleep(POLL_S)

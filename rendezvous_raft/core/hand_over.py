@@ -178,7 +178,7 @@ def _read_row(row: object, shard: str) -> Handed:
             if shard_of(request_id) == shard and doubt in ("", *Doubt):
                 branches = [*map(_read_branch, some)]
                 return HandedRequest(
-                    _text(request_id), _whole(at_ms), revived, doubt, continued, branches
+                    _text(request_id), _whole(at_ms), revived, _text(doubt), continued, branches
                 )
         case ["end", revision, begun_ms, int(adopter)] if 0 <= adopter < 2**64:
             return HandedEnd(_whole(revision), _whole(begun_ms), adopter)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rendezvous_raft.limits import SHARDS_MAX
 from rendezvous_raft.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState, shard_of
@@ -116,7 +116,7 @@ def shard_fields(shard: Shard) -> list[object]:
     return [shard.name, shard.state.value, shard.identity, [*map(list, shard.endpoints)]]
 
 
-def shard_from(fields: object) -> Shard:
+def shard_from(fields: Any) -> Shard:
     """Undoes `shard_fields`. Raises `ValueError` or `TypeError`."""
     match fields:
         case [str(name), str(state), int(identity), [*endpoints]]:
