@@ -21,7 +21,6 @@ import click
 from rendezvous_raft import syncing
 from rendezvous_raft.cli.offline import inspect_snapshot
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.server import load_config
 from rendezvous_raft.cli.session import (
     ExitCode,
     Session,
@@ -251,14 +250,13 @@ def restore(ctx: click.Context, /, *, file: Path, config: Path | None) -> None:
 
     FILE can also be a snapshot file from the data directory of a node.
     """
-    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.log.directory import is_of_a_node  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.new_cluster import read_backup  # noqa: PLC0415
 
     session = session_of(ctx)
-    node, directory = _node_of(session, config)
+    node, directory, kind = _node_of(session, config, file)
     with _explained(session, "use another backup"):
-        saved = read_backup(file, kind_at(file))
+        saved = read_backup(file, kind)
 
     def choose() -> tuple[SavedState, Sequence[MemberConfig]]:
         if is_of_a_node([path.name for path in directory.iterdir()]):
@@ -271,7 +269,7 @@ def restore(ctx: click.Context, /, *, file: Path, config: Path | None) -> None:
             )
         return saved, _members(node)
 
-    _start_cluster(session, node, directory, saved.kind, choose)
+    _start_cluster(session, node, directory, kind, choose)
 
 
 RECOVER_EPILOG = examples(
@@ -300,13 +298,10 @@ def recover(ctx: click.Context, /, *, config: Path | None, dry_run: bool, yes: b
     Run the command as the user that runs the node. The old files stay in a subdirectory `before-…`
     of the data directory.
     """
-    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.new_cluster import members_after  # noqa: PLC0415
 
     session = session_of(ctx)
-    node, directory = _node_of(session, config)
-    with _explained(session, "use the version of Rendezvous that wrote the files"):
-        kind = kind_at(directory)
+    node, directory, kind = _node_of(session, config)
     if dry_run or not directory.is_dir():
         _print_fields(session, _contents(node, _survivor(session, node, directory, kind)))
         return
@@ -436,9 +431,13 @@ def _explained(
         ) from None
 
 
-def _node_of(session: Session, config: Path | None) -> tuple[NodeConfig, Path]:
-    """Returns the settings of the node and its data directory."""
-    node = load_config(session, config, {})
+def _node_of(
+    session: Session, config: Path | None, backup: Path | None = None
+) -> tuple[NodeConfig, Path, AnyKind]:
+    """Returns the settings of the node, its data directory and its kind of state machine."""
+    from rendezvous_raft.cli.machines import load_member  # noqa: PLC0415 - loads slowly
+
+    node, kind = load_member(session, config, {}, backup)
     if node.data_dir is None:
         raise fail(
             session,
@@ -446,7 +445,7 @@ def _node_of(session: Session, config: Path | None) -> tuple[NodeConfig, Path]:
             next_step="give the node's settings file: --config FILE",
             exit_code=ExitCode.USAGE,
         )
-    return node, node.data_dir
+    return node, node.data_dir, kind
 
 
 def _owner(node: NodeConfig, kind: AnyKind) -> Owner:

@@ -193,8 +193,10 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
     The other members must have a leader without this node. Never do this on a majority of the
     members at the same time: acknowledged writes could be lost.
     """
+    from rendezvous_raft.cli.machines import load_member  # noqa: PLC0415 - loads slowly
+
     session = session_of(ctx)
-    node_config = load_config(session, config, overrides)
+    node_config, kind = load_member(session, config, overrides)
     if node_config.data_dir is None or not node_config.members:
         raise fail(
             session,
@@ -209,10 +211,9 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
         )
     from rendezvous_raft.replication.raft.log.files import StorageError  # noqa: PLC0415
     from rendezvous_raft.replication.raft.log.metadata import Owner  # noqa: PLC0415
-    from rendezvous_raft.replication.raft.tools.inspect import machine_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin  # noqa: PLC0415
 
-    owner = Owner(node_config.cluster_id, node_config.name, machine_at(node_config.data_dir))
+    owner = Owner(node_config.cluster_id, node_config.name, kind.name)
     try:
         done = prepare_rejoin(node_config.data_dir, owner)
     except (StorageError, OSError) as error:
