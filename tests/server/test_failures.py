@@ -35,6 +35,7 @@ STATUS_BY_CODE = {
     "no_leader": "UNAVAILABLE",
     "not_ready": "UNAVAILABLE",
     "draining": "UNAVAILABLE",
+    "wrong_shard": "UNAVAILABLE",
     "read_only": "UNAVAILABLE",
     "unknown": "UNKNOWN",
     "proposal_timeout": "UNKNOWN",
