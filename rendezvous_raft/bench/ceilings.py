@@ -82,7 +82,7 @@ class Saturator:
                 lambda: send(message, timeout=PATIENCE_S), seconds=seconds, outstanding=128
             )
 
-    async def write(self, *, url: str) -> Tally:
+    async def write(self, *, url: str, count: int) -> Tally:
         """Writes a backlog of posts to Redis."""
         async with redis.asyncio.Redis.from_url(url) as store:
             shim = AsyncRedisShim(self._client, store, SERVICE, regions=REGIONS[:1])
@@ -91,7 +91,7 @@ class Saturator:
                 with self._client.request():
                     await shim.write("post", b"text")
 
-            return await drive(write, count=BACKLOG, outstanding=64)
+            return await drive(write, count=count, outstanding=64)
 
 
 async def measure_ceilings(
@@ -110,6 +110,8 @@ async def measure_ceilings(
         figures = {"per_s": ratio(count, took_s), "cores": ratio(cpu_s, took_s)}
         row = {"kind": kind, "unit": UNITS[kind], **figures, "per_core": ratio(count, cpu_s)}
         report.rows.append(row)
+        if not figures["per_s"] >= 1:
+            report.problems.append(f"the {kind} did next to nothing; raise --duration")
         if figures["cores"] < SATURATED_CORES:
             report.setup += f" The {kind} did not use a whole core, so it may manage more."
 
@@ -189,7 +191,7 @@ async def _drain_backlogs(
         while took_s < seconds:
             os.kill(pid, signal.SIGSTOP)
             try:
-                tally = await _together(loads, "write", url=url)
+                tally = await _together(loads, "write", url=url, count=BACKLOG)
             finally:
                 os.kill(pid, signal.SIGCONT)
             began_s = time.monotonic()

@@ -14,6 +14,7 @@ HEADINGS = {
     "per_s": "per second",
     "cpu_ms": "CPU ms",
     "server_cpu_ms": "server CPU ms",
+    "gateway_cpu_ms": "gateway CPU ms",
     "load_cpu_ms": "load CPU ms",
 }
 """All other headings are the keys of the rows, with spaces."""

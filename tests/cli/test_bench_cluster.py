@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 from fake_cluster import Invoke
 
-from rendezvous_raft.bench import capacity, path
+from rendezvous_raft.bench import capacity, ceilings, path
 from rendezvous_raft.bench.load import Tally
 from rendezvous_raft.cli.session import ExitCode
+from rendezvous_raft.scaling.ceilings import Ceilings
 
 Bench = Callable[[str], dict[str, Any]]
 HAS_ETCD = bool(shutil.which("etcd"))
@@ -52,6 +53,17 @@ def test_path_with_enforced_roles(bench, monkeypatch):
     answer = bench("path --tls --rate 50 --duration 0.2s")
     assert answer["rows"][0]["count"] == 10
     assert "authorization = enforce" in answer["setup"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
+    monkeypatch.setattr(ceilings, "BACKLOG", 200)
+    monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
+    answer = bench(f"ceilings --duration 0.3s --file {tmp_path}/c.toml")
+    measured = {row["kind"]: row["per_s"] for row in answer["rows"]}
+    assert list(measured) == ["shard", "gateway", "monitor"]
+    assert Ceilings.read(tmp_path / "c.toml").by_kind == pytest.approx(measured, abs=1)
 
 
 async def test_path_counts_a_stale_read() -> None:

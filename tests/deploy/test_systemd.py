@@ -141,7 +141,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
         text = unit.read_text(encoding="utf-8").replace("/opt/rendezvous/bin/rendezvous", "/bin/sh")
         (tmp_path / unit.name).write_text(text, encoding="utf-8")
         copies.append(tmp_path / unit.name)
-    assert len(copies) == 2
+    assert len(copies) == 3
     checked = subprocess.run(
         ["systemd-analyze", "verify", *copies], capture_output=True, text=True, check=False
     )
