@@ -16,7 +16,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from rendezvous_raft.client.evidence import prometheus_counter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
-from rendezvous_raft.observability.metrics import MetricsRegistry
+from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
 from rendezvous_raft.propagation.calls import dropped_contexts
 from rendezvous_raft.server.build import Metrics
 
@@ -39,6 +39,12 @@ share the label `other`. Ids are never labels.
 {monitors}
 
 Both also have the usual metrics of a Python process: `process_*` and `python_gc_*`.
+
+## Replicas of an HTTP service
+
+`rendezvous replicate` has these, and those of a node.
+
+{replicas}
 
 ## Applications
 
@@ -69,11 +75,14 @@ def page() -> str:
     """Returns the text of the page."""
     monitors = MetricsRegistry()
     MonitorMetrics(monitors)
+    replicas = MetricsRegistry()
+    ReplicaMetrics(replicas)
     dropped_contexts()
     prometheus_counter()
     return PAGE.format(
         nodes=table(Metrics.create(names_max=1).registry._registry),
         monitors=table(monitors._registry),
+        replicas=table(replicas._registry),
         applications=table(REGISTRY),
     )
 

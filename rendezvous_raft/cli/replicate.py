@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 WATCH_S = 0.5
 """How often `--dev` asks its replicas whether they serve."""
+QUIET_START_S = 15.0
 _CHOSEN_BY_DEV = (
     *("name", "region", "members", "join", "app_address", "app_port"),
     *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
@@ -298,14 +299,20 @@ async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> N
     async def run() -> None:
         async with replicas:
             _announce(session, replicas, as_json=as_json)
-            await _watch(session, replicas)
+            started.set()
+            await asyncio.Future()
 
+    started = asyncio.Event()
     with stop_event() as stop:
-        running, stopping = asyncio.create_task(run()), asyncio.create_task(stop.wait())
-        await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
-        running.cancel()
-        stopping.cancel()
-        await asyncio.wait((running, stopping))
+        running = asyncio.create_task(run())
+        tasks = (
+            running,
+            *map(asyncio.create_task, (stop.wait(), _watch(session, replicas, started))),
+        )
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
     try:
         if not running.cancelled():
             running.result()
@@ -336,11 +343,13 @@ def _announce(session: Session, replicas: DevReplicas, *, as_json: bool) -> None
     session.note("All replicas serve. Press Ctrl-C to stop them.")
 
 
-async def _watch(session: Session, replicas: DevReplicas) -> None:
-    """Says when a replica leaves the service or returns."""
+async def _watch(session: Session, replicas: DevReplicas, started: asyncio.Event) -> None:
+    """Says when a replica leaves the service or returns, and why a start takes long."""
     from rendezvous_raft.devcluster.node_process import fetch_readiness  # noqa: PLC0415
     from rendezvous_raft.replicate.dev import failed_checks  # noqa: PLC0415
 
+    with suppress(TimeoutError):
+        await asyncio.wait_for(started.wait(), QUIET_START_S)
     said = {one.url: "serves" for one in replicas.replicas}
     while True:
         await asyncio.sleep(WATCH_S)
@@ -352,4 +361,5 @@ async def _watch(session: Session, replicas: DevReplicas) -> None:
                 text = f"has exited. To restart it: {shlex.join((*again, *replicas.command))}"
             if said[one.url] != text:
                 said[one.url] = text
-                session.note(f"{one.process.name} {text}")
+                with suppress(BrokenPipeError):  # the replicas outlive a reader that has left
+                    session.note(f"{one.process.name} {text}")

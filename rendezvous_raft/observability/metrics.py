@@ -556,3 +556,30 @@ class ServerMetrics:
     def loop_lagged(self, seconds: float) -> None:
         """The event loop ran a callback this late."""
         self._loop_lag.observe(seconds)
+
+
+class ReplicaMetrics:
+    """What a replica of an HTTP service has beside the metrics of a node."""
+
+    def __init__(self, registry: MetricsRegistry) -> None:
+        def gauge(name: str, text: str) -> Gauge:
+            return registry.gauge(f"replicate_{name}", text)
+
+        self.serving = gauge("serving", "1 while this replica serves clients.")
+        self.diverged = gauge("diverged", "1 if it has stopped because its answer differed.")
+        self.disputed = gauge("disputed", "1 while answers differ, and too few exist to decide.")
+        self.ordered = gauge("ordered_index", "Index of the newest request.")
+        self.delivered = gauge("delivered_index", "Index that the local application has reached.")
+        self.snapshot = gauge("snapshot_index", "Index of the newest snapshot of the application.")
+        self.history = gauge("history_bytes", "Memory of the requests after that snapshot.")
+        self.history_max = gauge("history_bytes_max", "The size from which writes are refused.")
+        self.requests = registry.counter(
+            "replicate_requests", "Requests of clients: `answered`, or the error.", ("outcome",)
+        )
+        self.restarts = registry.counter("replicate_app_restarts", "Recoveries of the application.")
+        self.snapshot_failures = registry.counter(
+            "replicate_snapshot_failures", "Snapshots of the application that failed."
+        )
+        self.delivery = registry.histogram(
+            "replicate_delivery_seconds", "Time that the application took for an ordered request."
+        )

@@ -149,7 +149,7 @@ class Log:
                     await self._submit(number, 0, Part(count, content))
                 except errors.OutcomeUnknown as error:
                     raise errors.Unavailable("an upload to the other replicas failed") from error
-                count += 1  # noqa: SIM113 - also read after an empty loop
+                count += 1
             return await self._submit(number, count, action)
         finally:
             del self._pending[number]

@@ -35,7 +35,7 @@ from rendezvous_raft.types import Standing
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
-    from rendezvous_raft.observability.metrics import MetricsRegistry
+    from rendezvous_raft.observability.metrics import ReplicaMetrics
 
 TICK_S = 0.05
 REPORT_S = 0.25
@@ -62,7 +62,7 @@ class Delivery:
         config: ReplicaConfig,
         log: Log,
         application: Application,
-        registry: MetricsRegistry,
+        metrics: ReplicaMetrics,
         logger: FilteringBoundLogger,
     ) -> None:
         self.delivered = 0
@@ -79,15 +79,7 @@ class Delivery:
         """The application gets one request at a time."""
         self._skipped = 0
         self._begin_life(0)
-        self._restarts = registry.counter(
-            "replicate_app_restarts", "Recoveries of the application."
-        )
-        self._failed_snapshots = registry.counter(
-            "replicate_snapshot_failures", "Snapshots of the application that failed."
-        )
-        self._seconds = registry.histogram(
-            "replicate_delivery_seconds", "Time that the application took for an ordered request."
-        )
+        self._metrics = metrics
 
     def _begin_life(self, index: int) -> None:
         self.delivered = self._sent = index
@@ -136,22 +128,27 @@ class Delivery:
 
     async def read(self, message: bytes, index_min: int) -> tuple[Answer, int]:
         """Gives a request to this copy only. Returns the answer and the index of its state."""
-        async with self._turn:
+        try:
+            async with asyncio.timeout(self._config.app_timeout_s):
+                await self._turn.acquire()
+        except TimeoutError:
+            raise Refusal(503, "busy", "the application is busy; retry the read") from None
+        try:
             self.check_serving()
-            index = self.delivered
-            if index < index_min:
+            if self.delivered < index_min:
                 raise Refusal(503, "behind", "the application has restarted; retry the read")
             now_ms = max(self._log.history.time_ms, time.time_ns() // 1_000_000)
             message = stamped(message, time=now_ms, seed=secrets.randbits(63))
-            try:
-                await self._check_app_index()
-                address, timeout_s = self._app.address, self._config.app_timeout_s
-                return await exchange(address, message, timeout_s=timeout_s), index
-            except Unanswered:
-                raise _no_answer() from None
-            except (Broken, OSError) as error:
-                self._failure = f"the application did not answer a read: {_why(error)}"
-                raise Refusal(503, "out_of_service", self._failure) from None
+            index, address = self.delivered, self._app.address
+            await self._check_app_index()
+            return await exchange(address, message, timeout_s=self._config.app_timeout_s), index
+        except Unanswered:
+            raise _no_answer() from None
+        except (Broken, OSError) as error:
+            self._failure = f"the application did not answer a read: {_why(error)}"
+            raise Refusal(503, "out_of_service", self._failure) from None
+        finally:
+            self._turn.release()
 
     def history_changed(self, *_: object) -> None:
         """Wakes the delivery. The engine calls it, before anybody else sees the change."""
@@ -178,7 +175,7 @@ class Delivery:
                 await self._app.stop()
                 await asyncio.sleep(PAUSES_S[min(self._failures, len(PAUSES_S) - 1)])
                 self._failures += 1
-                self._restarts.inc()
+                self._metrics.restarts.inc()
         finally:
             self._problem = "shutting down"
             self._give_up_waiting()
@@ -193,8 +190,11 @@ class Delivery:
                 tasks.create_task(self._report_regularly())
                 if self._config.has_snapshots:
                     tasks.create_task(self._snapshot_regularly())
-                await self._deliver_all()
-        except Exception as raised:  # noqa: BLE001 - a replica with a bug must leave the service too
+                try:
+                    await self._deliver_all()
+                finally:  # at once, because a read may be next in turn
+                    self._problem = "the application is stopping"
+        except Exception as raised:
             error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
             if not isinstance(error, Broken | Stuck | OSError):
                 self._logger.error("delivery_failed", exc_info=error)  # noqa: TRY400
@@ -245,7 +245,8 @@ class Delivery:
                 f" delete {self._distrust} and restart this replica. To recover without help, let"
                 " `rendezvous replicate` start the application, or set app_index_path"
             )
-        self._mark_unknown()
+        if app.is_child or index:
+            self._mark_unknown()
         answers = snapshots.KeptAnswers()
         if index:
             answers = await snapshots.restore(config, app, parts)
@@ -255,7 +256,9 @@ class Delivery:
             await app.start()
         if config.app_index_path:
             await asyncio.to_thread(os.sync)
-            self._distrust.unlink()
+            self._distrust.unlink(missing_ok=True)
+        else:
+            self._mark_unknown()
         self._begin_life(index)
         self._answers = answers
 
@@ -348,7 +351,7 @@ class Delivery:
             if not await self._all_give_no_answer(index):
                 raise self._failed_at(index, self._app.ending() or _why(error)) from None
             return _no_answer().answer
-        self._seconds.observe(time.monotonic() - started_s)
+        self._metrics.delivery.observe(time.monotonic() - started_s)
         is_unchecked = has_path(request.message, self._config.unchecked_paths)
         digest = UNCHECKED if is_unchecked else answer.digest()
         self._digests += digest
@@ -383,8 +386,8 @@ class Delivery:
         request = self._log.history.requests.get(index)
         line = request.message[:200].split(b" HTTP/")[0].split(b"?")[0] if request else b""
         return Stuck(
-            f"diverged: its answer to request {index} ({line.decode(errors='replace')}) differs from"
-            " that of the other replicas. Make the application deterministic or set"
+            f"diverged: its answer to request {index} ({line.decode(errors='replace')}) differs"
+            " from that of the other replicas. Make the application deterministic or set"
             " unchecked_paths, then restart this replica"
         )
 
@@ -443,7 +446,7 @@ class Delivery:
             try:
                 await self._publish_snapshot()
             except (Broken, OSError, errors.RendezvousError) as error:
-                self._failed_snapshots.inc()
+                self._metrics.snapshot_failures.inc()
                 self._logger.warning("application_snapshot_failed", reason=str(error))
                 await asyncio.sleep(SNAPSHOT_RETRY_S)
 

@@ -147,7 +147,7 @@ class DevReplicas:
             await asyncio.sleep(POLL_INTERVAL_S)
             for process in list(waiting):
                 is_ready, checks = await fetch_readiness(process.http_address)
-                is_hopeless = any(word in checks for word in (CANNOT_START, "diverged", "--skip"))
+                is_hopeless = CANNOT_START in checks
                 if is_ready:
                     waiting.remove(process)
                 elif is_hopeless or not process.running or time.monotonic() > deadline_s:

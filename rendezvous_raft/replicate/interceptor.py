@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ import msgpack
 from rendezvous_raft import errors
 from rendezvous_raft.consensus import ROWS_AT_ONCE, rest
 from rendezvous_raft.node.member import ClusterMember
+from rendezvous_raft.observability.metrics import ReplicaMetrics
 from rendezvous_raft.replicate.application import Application
 from rendezvous_raft.replicate.commands import TIMEOUT_S, Command, Log, Outcome, Result, Skip
 from rendezvous_raft.replicate.delivery import REPORT_S, TICK_S, Delivery
@@ -78,24 +79,18 @@ class Interceptor(ClusterMember[History, Command, Result]):
         self._config, self._logger = config, parts.logger
         self._log = log = Log(self.name, self.replicator)
         self._app = Application(config, command)
-        self._delivery = delivery = Delivery(config, log, self._app, parts.registry, parts.logger)
-        requests = parts.registry.counter(
-            "replicate_requests", "Requests of clients: `answered`, or the error.", ("outcome",)
-        )
-        self._proxy = Proxy(config, log, delivery, lambda outcome: requests.labels(outcome).inc())
+        metrics = ReplicaMetrics(parts.registry)
+        self._delivery = delivery = Delivery(config, log, self._app, metrics, parts.logger)
+        self._proxy = Proxy(config, log, delivery, lambda code: metrics.requests.labels(code).inc())
         self._tasks: list[asyncio.Task[None]] = []
-
-        def gauge(name: str, text: str, value: Callable[[], float]) -> None:
-            parts.registry.gauge(f"replicate_{name}", text).set_function(value)
-
-        gauge("serving", "1 if this replica serves clients.", lambda: not delivery.problem)
-        gauge("diverged", "1 if its answers have differed.", lambda: delivery.diverged_at > 0)
-        gauge("disputed", "1 if answers lack a majority.", lambda: log.history.is_disputed)
-        gauge("ordered_index", "Index of the newest request.", lambda: log.history.last)
-        gauge("delivered_index", "Index that the application has.", lambda: delivery.delivered)
-        gauge("snapshot_index", "Index of the snapshot.", lambda: log.history.snapshot_index)
-        gauge("history_bytes", "Requests after the snapshot.", lambda: log.history.size_bytes)
-        gauge("history_bytes_max", "The limit of that.", lambda: config.history_bytes_max)
+        metrics.serving.set_function(lambda: not delivery.problem)
+        metrics.diverged.set_function(lambda: delivery.diverged_at > 0)
+        metrics.disputed.set_function(lambda: log.history.is_disputed)
+        metrics.ordered.set_function(lambda: log.history.last)
+        metrics.delivered.set_function(lambda: delivery.delivered)
+        metrics.snapshot.set_function(lambda: log.history.snapshot_index)
+        metrics.history.set_function(lambda: log.history.size_bytes)
+        metrics.history_max.set(config.history_bytes_max)
 
     async def open(self) -> None:
         """Starts the engine first: its lock keeps a second process from the application's files."""

@@ -118,6 +118,7 @@ DENIED = 'rendezvous_access_denied_total{node="n1", decision="%s", cause="role"}
 EXPIRED = "rendezvous_requests_expired_total"
 EXPIRY = "rendezvous_tls_certificate_expiry_timestamp_seconds"
 ENDPOINT = 'rendezvous_monitor_endpoint_up{region="eu", endpoint="redis:6379"}'
+REPLICATE, HISTORY = "rendezvous_replicate", "rendezvous_replicate_history_bytes"
 CASES: dict[str, tuple[Series, Series]] = {
     "NoNodeAnswers": (up("node", "0x60", "0x60", "0x60"), up("node", "0x60", "0x60", "1x60")),
     "NoLeader": (
@@ -200,6 +201,19 @@ CASES: dict[str, tuple[Series, Series]] = {
     "CallsRefused": (
         {DENIED % "refused": "0+1x60"},
         {DENIED % "refused": "0x51 1x9", DENIED % "would_refuse": "0+1x60"},
+    ),
+    "ReplicaDiverged": (
+        nodes(f"{REPLICATE}_diverged", "0x60", "1x60")
+        | nodes(f"{REPLICATE}_disputed", *["0x60"] * 2),
+        nodes(f"{REPLICATE}_diverged", "0x60") | nodes(f"{REPLICATE}_disputed", "1x50 0x10"),
+    ),
+    "ReplicaOutOfService": (
+        nodes(f"{REPLICATE}_serving", "1x60", "0x60"),
+        nodes(f"{REPLICATE}_serving", "1x60", "1x57 0x3"),
+    ),
+    "HistoryNearLimit": (
+        nodes(HISTORY, "81x60") | nodes(f"{HISTORY}_max", "100x60"),
+        nodes(HISTORY, "79x60") | nodes(f"{HISTORY}_max", "100x60"),
     ),
     "MonitorMissing": (open_branches(subscribers=0), open_branches(subscribers=1)),
     "WaitTimeoutsHigh": (

@@ -86,6 +86,9 @@ async def test_panels_and_alerts_have_data(tmp_path: Path) -> None:
                 await load.run_once()
 
         stored = set(await server.get("label/__name__/values"))
+        replicas = MetricsRegistry()  # this cluster runs no `rendezvous replicate`
+        ReplicaMetrics(replicas)
+        stored |= metrics_in([replicas.render().decode()])
         assert metrics_in(queries_of_rules()) | metrics_in(queries_of_panels()) <= stored | EVENTS
 
         groups = (await server.get("rules"))["groups"]

@@ -15,7 +15,10 @@ from click.testing import CliRunner
 from replicas import APP, call, until
 
 from rendezvous_raft.cli.app import app
+from rendezvous_raft.cli.replicate import replicate
 from rendezvous_raft.cli.session import ExitCode
+from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.inputs import VARIABLES
 from rendezvous_raft.replicate.application import located
 from rendezvous_raft.replicate.settings import ReplicaConfig
 
@@ -120,3 +123,10 @@ def test_scripts_are_found_from_the_working_directory_and_data_is_not(tmp_path, 
         *(str(tmp_path / name) for name in ("server", "app.py")),
         *("./data.db", "gone.py", "x" * 9_999),
     ]
+
+
+def test_every_setting_has_a_flag_a_variable_and_a_row_in_the_reference():
+    own = ReplicaConfig.model_fields.keys() - NodeConfig.model_fields.keys()
+    page = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text(encoding="utf-8")
+    assert own == {name for name in own if f"`{name}`" in page and name.upper() in VARIABLES}
+    assert "listen_address" in own <= {param.name for param in replicate.params}

@@ -207,6 +207,36 @@ groups:
           summary: Cluster {{ $labels.cluster }} keeps refusing calls ({{ $labels.cause }}).
           runbook_url: docs/alerts.md#rendezvouscallsrefused
 
+  - name: rendezvous-replicate
+    rules:
+      - alert: RendezvousReplicaDiverged
+        expr: |
+          max by (cluster, node) (rendezvous_replicate_diverged + rendezvous_replicate_disputed) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The copies of {{ $labels.cluster }} answer differently, says {{ $labels.node }}.
+          runbook_url: docs/alerts.md#rendezvousreplicadiverged
+
+      - alert: RendezvousReplicaOutOfService
+        expr: max by (cluster, node) (rendezvous_replicate_serving) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.node }} of {{ $labels.cluster }} serves no clients.
+          runbook_url: docs/alerts.md#rendezvousreplicaoutofservice
+
+      - alert: RendezvousHistoryNearLimit
+        expr: |
+          max by (cluster) (
+            rendezvous_replicate_history_bytes / rendezvous_replicate_history_bytes_max
+          ) > 0.8
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The requests of {{ $labels.cluster }} nearly fill history_bytes_max.
+          runbook_url: docs/alerts.md#rendezvoushistorynearlimit
+
   - name: rendezvous-waits
     rules:
       # A node reports only its own subscribers, but the members of groups on all nodes.
