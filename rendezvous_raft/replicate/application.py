@@ -42,12 +42,12 @@ def located(command: Sequence[str]) -> list[str]:
 
     Other files stay relative: the copies must not share them.
     """
-    return [
-        os.path.abspath(word)  # noqa: PTH100 - keeps the links of virtual environments
-        if (Path(word).suffix in _SCRIPTS or (not place and "/" in word)) and os.path.isfile(word)  # noqa: PTH113 - any text
-        else word
-        for place, word in enumerate(command)
-    ]
+    found = list(command)
+    for place, word in enumerate(command):
+        is_code = Path(word).suffix in _SCRIPTS or (not place and "/" in word)
+        if is_code and os.path.isfile(word):  # noqa: PTH113 - never raises, for any text
+            found[place] = str(Path(word).absolute())
+    return found
 
 
 def reserve_port() -> socket.socket:
@@ -113,7 +113,9 @@ class Application:
     async def start(self) -> None:
         """Starts the command, and blocks until it accepts connections. Raises `Broken`."""
         self._config.app_dir.mkdir(exist_ok=True)
-        self._guard = subprocess.Popen(_GUARD, stdin=subprocess.PIPE, process_group=0)  # noqa: ASYNC220, S603
+        self._guard = subprocess.Popen(  # noqa: ASYNC220, S603 - uvloop knows no process groups
+            _GUARD, stdin=subprocess.PIPE, process_group=0
+        )
         candidates = [self.address]
         if self.is_child:
             port = self._config.app_port

@@ -12,6 +12,8 @@ import pytest
 import yaml
 from observed_cluster import ROOT, Prometheus, observed_cluster
 
+from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
+
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 DATA_TIMEOUT_S = 60.0
