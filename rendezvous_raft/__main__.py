@@ -28,6 +28,7 @@ EXTRAS = {
     "doctor": "monitor",
     "init": "monitor",
     "monitor": "monitor",
+    "replicate": "server",
     "request": "cli",
     "run": "",
     "server": "server",
