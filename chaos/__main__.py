@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from rich.console import Console
@@ -136,8 +137,8 @@ def main() -> int:
             else replicas.memory(directory, seed=seed, requests=options.requests, say=say)
         )
         verdict = "fail" if outcome.problems else "pass"
-        lines = [f"{name}: {fact}" for name, fact in outcome.facts.items()]
-        lines += [*outcome.problems, verdict]
+        facts = (f"{name}: {fact}" for name, fact in outcome.facts.items())
+        lines = chain(facts, outcome.problems, [verdict])
         values = {**outcome.facts, "problems": outcome.problems, "verdict": verdict}
     else:
         plan = hostile.HostilePlan(

@@ -80,7 +80,7 @@ WORDS = WordsKind()
 
 class Speller(ClusterMember):
     def problems(self):
-        return {"spelling": "a typo" if "tpyo" in self.replicator.state.words else None}
+        return {"spelling": "a typo" if "xyzzy" in self.replicator.state.words else None}
 
     def details(self):
         return {"words": self.replicator.state.words}
@@ -160,7 +160,7 @@ async def test_a_member_that_was_away_gets_a_snapshot(start):
 @pytest.mark.slow
 async def test_operators_see_the_service_and_nothing_of_the_store(start):
     server = await start(0, 1)
-    await say(server, "tpyo")
+    await say(server, "xyzzy")
     async with grpc.aio.insecure_channel(server.grpc_address) as channel:
         admin = AdminServiceStub(channel)
         status = await admin.GetClusterStatus(admin_pb.GetClusterStatusRequest())
@@ -173,7 +173,7 @@ async def test_operators_see_the_service_and_nothing_of_the_store(start):
             async with session.get(f"/{path}") as response:
                 pages[path] = (response.status, await response.text())
     assert [status for status, _ in pages.values()] == [503, 200, 200, 404, 404, 404]
-    assert json.loads(pages["statusz"][1])["words"] == ["tpyo"]
+    assert json.loads(pages["statusz"][1])["words"] == ["xyzzy"]
     assert "rendezvous_raft_is_leader 1" in pages["metrics"][1]
 
 
