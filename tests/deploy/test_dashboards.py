@@ -12,6 +12,8 @@ import pytest
 import yaml
 from observed_cluster import ROOT, Prometheus, observed_cluster
 
+from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
+
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 DATA_TIMEOUT_S = 60.0
@@ -91,6 +93,9 @@ async def test_panels_and_alerts_have_data(tmp_path: Path) -> None:
                 await load.run_once()
 
         stored = set(await server.get("label/__name__/values"))
+        replicas = MetricsRegistry()  # this cluster runs no `rendezvous replicate`
+        ReplicaMetrics(replicas)
+        stored |= metrics_in([replicas.render().decode()])
         assert metrics_in(queries_of_rules()) | metrics_in(queries_of_panels()) <= stored | EVENTS
 
         groups = (await server.get("rules"))["groups"]
