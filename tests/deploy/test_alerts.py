@@ -317,6 +317,14 @@ def test_an_alert_fires_when_it_must_and_only_then(name: str, tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_a_shard_that_is_down_raises_an_alert_and_a_retired_one_does_not(tmp_path: Path) -> None:
+    query = 'group by (cluster) (ALERTS{alertname="RendezvousNoNodeAnswers", alertstate="firing"})'
+    values = {"shop": "1x60", "shop/down": "0x60", "shop/retired": GONE}
+    series = {f'up{{job="rendezvous", role="node", cluster="{k}"}}': v for k, v in values.items()}
+    check(tmp_path, expecting(series, {query: {'{cluster="shop/down"}': 1}}))
+
+
+@pytest.mark.slow
 def test_exactly_the_right_alerts_fire(tmp_path: Path) -> None:
     query = 'group by (alertname) (ALERTS{alertstate="firing"})'
     tests = [
