@@ -17,6 +17,7 @@ from aio_pika.abc import AbstractIncomingMessage
 from aio_pika.exceptions import CONNECTION_EXCEPTIONS
 
 from rendezvous_raft.bench.channels import STREAM, ChannelError, Notification, ServerChannel
+from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.stores.geo import POSTS_MAX, GeoStoreError
 from rendezvous_raft.devcluster.stores.process import find_program
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
@@ -65,6 +66,17 @@ class BrokerChannel(ServerChannel):
 class RabbitMqChannel(BrokerChannel):
     """Publishes to an exchange, which the broker in the reader's region federates."""
 
+    urls: tuple[str, ...]
+    """The writer's broker and the reader's, once they run."""
+    link: DelayLink
+    """What the federation uses."""
+
+    async def hand_over(self, queue_name: str) -> None:
+        """Lets a new queue of the reader's broker get all messages, in place of `receive`."""
+        queue = await self._queue.channel.declare_queue(queue_name, durable=True)
+        await queue.bind(STREAM, "")  # first: without any binding, the federation drops messages
+        await self._queue.unbind(STREAM, "")
+
     async def publish(self, message: str) -> None:
         """See `Channel.publish`. It also fails if the other broker is not connected yet."""
         content = aio_pika.Message(message.encode(), headers=dict(context_headers()))
@@ -78,18 +90,20 @@ class RabbitMqChannel(BrokerChannel):
         # Without epmd, the name server of Erlang, the first broker starts one that outlives it.
         command = (find_program("epmd", "rabbitmq-server"), "-address", LOOPBACK)
         await self._run("names", [*command, "-port", str(names_port)], names_port)
-        link = await self._link_to(ports[0])
-        upstream = f"amqp://{link.address}"
+        self.link = await self._link_to(ports[0])
+        self.urls = tuple(f"amqp://{LOOPBACK}:{port}" for port in (ports[0], ports[2]))
+        upstream = f"amqp://{self.link.address}"
         await asyncio.gather(  # each of them needs some seconds
             self._start_broker("writer", *ports[:2], names_port=names_port),
             self._start_broker("reader", *ports[2:], names_port=names_port, upstream=upstream),
         )
 
-        writer, reader = [await self._open(port) for port in (ports[0], ports[2])]
+        writer, reader = [await self._open(url) for url in self.urls]
         self._exchange = await writer.declare_exchange(STREAM, aio_pika.ExchangeType.FANOUT)
-        queue = await reader.declare_queue(exclusive=True)
-        await queue.bind(await reader.declare_exchange(STREAM, aio_pika.ExchangeType.FANOUT))
-        await queue.consume(self._deliver, no_ack=True)
+        self._queue = await reader.declare_queue(exclusive=True)
+        await reader.declare_exchange(STREAM, aio_pika.ExchangeType.FANOUT)
+        await self._queue.bind(STREAM, "")
+        await self._queue.consume(self._deliver, no_ack=True)
         await self._wait_linked()
 
     async def _start_broker(
@@ -127,8 +141,8 @@ class RabbitMqChannel(BrokerChannel):
             RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="-kernel inet_dist_use_interface {127,0,0,1}",
         )
 
-    async def _open(self, port: int) -> aio_pika.abc.AbstractChannel:
-        connection = await aio_pika.connect(f"amqp://{LOOPBACK}:{port}")
+    async def _open(self, url: str) -> aio_pika.abc.AbstractChannel:
+        connection = await aio_pika.connect(url)
         self._stack.push_async_callback(connection.close)
         return await connection.channel(on_return_raises=True)
 

@@ -45,6 +45,8 @@ class Report:
     ratios: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     panels: list[Panel] = field(default_factory=list)
+    tables: dict[str, list[Row]] = field(default_factory=dict)
+    """Further tables by their titles. They show all fields of their rows."""
 
     def fields(self) -> dict[str, object]:
         """Returns the report for JSON. A figure that could not be measured is null."""
@@ -54,6 +56,7 @@ class Report:
             "rows": [for_json(row) for row in self.rows],
             "ratios": for_json(self.ratios),
             "problems": self.problems,
+            **{title: [for_json(row) for row in rows] for title, rows in self.tables.items()},
         }
 
     def draw(self, path: Path, *, caption: str) -> None:

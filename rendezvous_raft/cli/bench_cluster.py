@@ -1,4 +1,4 @@
-"""`rendezvous bench path`, `throughput`, `wait`, `memory` and `failover`."""
+"""`rendezvous bench path`, `throughput`, `wait`, `memory`, `failover` and `social`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from rendezvous_raft.cli.session import (
     same_command,
     session_of,
 )
-from rendezvous_raft.cli.trials import run_in_directory
+from rendezvous_raft.cli.trials import latencies_of, region_options, run_in_directory
+from rendezvous_raft.devcluster.stores.geo import POSTS_MAX
 from rendezvous_raft.devcluster.stores.process import find_program
 from rendezvous_raft.installation import install_command
 from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX, REGIONS_PER_CALL_MAX, StateLimits
@@ -223,6 +224,46 @@ def failover(*, kills: int, output_dir: Path) -> None:
     _run(capacity.measure_failover, output_dir, kills=kills)
 
 
+@_command("social", "social --rate 50 --duration 5m -ncc")
+@_number("--rate", (50, 100, 125, 150), 2_000, "Start requests on schedule, so many per second.")
+@_duration("20s")
+@_number("--lag-median-ms", 200, 30_000, "Delay of the replication of PostgreSQL.")
+@region_options
+@click.option("-ncc", "ncc", is_flag=True, help="Also measure all calls without the waiting.")
+def social(
+    *,
+    rate: Sequence[int],
+    duration: float,
+    lag_median_ms: int,
+    regions: tuple[str, ...],
+    rtt_ms: str,
+    ncc: bool,
+    output_dir: Path,
+) -> None:
+    """Measure a social network of three services.
+
+    Runs each rate without Rendezvous, with it, and with its leader killed half-way. Needs
+    PostgreSQL, RabbitMQ and redis-server. The services have the shape of those in DeathStarBench,
+    which itself does not run.
+    """
+    latencies = latencies_of(rtt_ms, regions)
+    if not 1 <= min(rate) * duration <= max(rate) * duration <= POSTS_MAX:
+        raise click.UsageError(f"--rate times --duration must be 1 to {POSTS_MAX} requests")
+    from rendezvous_raft.bench.social import measure  # noqa: PLC0415 - needs the extra `demo`
+
+    _run(
+        measure.measure_social,
+        output_dir,
+        ["redis-server"],
+        rates=sorted(set(rate)),
+        seconds=duration,
+        lag_s=lag_median_ms / 1_000,
+        regions=regions,
+        latencies=latencies,
+        ncc=ncc,
+    )
+
+
 def _run(
     measure: Callable[..., Awaitable[Report]],
     output_dir: Path,
@@ -257,6 +298,9 @@ def _run(
     report, fields, directory = run_in_directory(session, work, next_step=next_step)
     rows = tuple(tuple(cell(row.get(key)) for key in report.columns) for row in report.rows)
     tables = [Table(tuple(map(heading, report.columns)), rows, report.title)]
+    for title, more in report.tables.items():
+        cells = tuple(tuple(map(cell, row.values())) for row in more)
+        tables += [Table(tuple(map(heading, more[0])), cells, heading(title))] if more else []
     if report.ratios:
         ratios = tuple((text, cell(value)) for text, value in report.ratios.items())
         tables.append(Table(("comparison", "ratio"), ratios, "Above 1, the first one is better"))

@@ -247,6 +247,35 @@ class PostgresStore(SqlStore):
         """See `GeoStore.make_probe`."""
         return postgres_probe([self.url(region)], primary=region == self.writer_region)
 
+    async def fail_over(self) -> None:
+        """Cuts the link, stops the primary and promotes the standby.
+
+        Writes that the standby has not received are lost. It keeps all that it has shown.
+
+        Raises:
+            GeoStoreError: The standby was not promoted.
+        """
+        primary, standby = self.regions
+        self.link.cut(reset=True)
+        await self._processes[primary].stop()
+        try:
+            ((is_promoted,),) = await self._readers[standby].run("SELECT pg_promote(true, 25)")
+        except ProbeError as error:
+            raise GeoStoreError(f"the standby may not be promoted: {error}") from error
+        if not is_promoted:
+            raise GeoStoreError("the standby was not promoted within 25 s")
+
+    async def fail_back(self) -> None:
+        """Gives both servers their first roles again, with the data of the promoted one."""
+        primary, standby = (self._directory / region / "data" for region in self.regions)
+        await self._processes[self.regions[1]].stop()
+        await asyncio.to_thread(shutil.rmtree, primary)
+        await _run("cp", "-a", str(standby), str(primary))
+        (standby / "standby.signal").touch()
+        self.link.heal()
+        for region in self.regions:
+            await self.restart(region)
+
     def _url(self, port: int) -> str:
         return f"postgresql://postgres@{LOOPBACK}:{port}/postgres"
 

@@ -1,0 +1,162 @@
+"""`rendezvous bench social`: sends requests on schedule, and collects what happened to each."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from rendezvous_raft.bench.local_cluster import until
+from rendezvous_raft.bench.report import Report
+from rendezvous_raft.bench.social.figures import BASELINE, KILLED, NCC, RENDEZVOUS, Run, summarize
+from rendezvous_raft.bench.social.network import READY_TIMEOUT_S, SocialNetwork
+from rendezvous_raft.bench.trial import move_leader
+from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
+from rendezvous_raft.devcluster.stores.geo import GeoStoreError
+from rendezvous_raft.devcluster.topology import RegionLatencies
+from rendezvous_raft.monitor.ports import ProbeError
+
+WAIT_S = 60.0
+WAIT_S_BY_LINE = {BASELINE: None, NCC: 0.0, RENDEZVOUS: WAIT_S, KILLED: WAIT_S}
+WARM_UP_POSTS = 20
+ARRIVAL_POLL_INTERVAL_S = 0.004
+"""Half of it is the largest error in the time of an arrival, as long as this process keeps up."""
+TRACE_POLL_INTERVAL_S = 0.1
+
+
+async def measure_social(
+    directory: Path,
+    phase: Callable[[str], None],
+    *,
+    rates: Sequence[int],
+    seconds: float,
+    lag_s: float,
+    regions: tuple[str, ...],
+    latencies: RegionLatencies,
+    ncc: bool,
+) -> Report:
+    """Measures each line at each rate. The first region has the writers, the second the reader."""
+    phase("starting")
+    settings = ClusterSettings(
+        node_count=len(regions),
+        regions=regions,
+        data_dir=directory / "cluster",
+        latencies=latencies,
+        ready_timeout_s=READY_TIMEOUT_S,
+    )
+    one_way_s = latencies.one_way_s(*regions[:2])
+    runs: list[Run] = []
+    async with DevCluster(settings, report=lambda _event: None) as cluster:
+        endpoints = {
+            region: [
+                n.grpc_address for n in sorted(cluster.nodes, key=lambda n: n.region != region)
+            ]
+            for region in regions[:2]
+        }
+        async with SocialNetwork(directory, endpoints, lag_s=lag_s, one_way_s=one_way_s) as network:
+            for rate in rates:
+                for line in (line for line in WAIT_S_BY_LINE if ncc or line != NCC):
+                    phase(f"{line}, {rate}/s")
+                    run = Run(line, rate, posts=round(rate * seconds))
+                    await _measure(cluster, network, run, warms_up=line == BASELINE)
+                    runs.append(run)
+            phase("stopping")
+    return summarize(runs, lag_s=lag_s, one_way_s=one_way_s)
+
+
+async def _measure(
+    cluster: DevCluster, network: SocialNetwork, run: Run, *, warms_up: bool
+) -> None:
+    """Runs one line at one rate, with the leader in the writer's region."""
+    if await move_leader(cluster.nodes, network.writer_region) != network.writer_region:
+        run.errors.append("the leader could not be moved to the writer's region")
+    if warms_up:  # opens connections, and returns to those of a node that was killed
+        await _Load(network, Run(RENDEZVOUS, run.rate, WARM_UP_POSTS), "warm-up").run()
+    leader = cluster.process(cluster.nodes[0].name)
+    bytes_before = await network.store.stored_bytes()
+    await _Load(network, run, run.line).run(leader.kill if run.line == KILLED else lambda: None)
+    run.stored_bytes = await network.store.stored_bytes() - bytes_before
+    if run.line == KILLED:
+        await leader.wait_exit()
+        await leader.start()
+        await leader.wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
+
+
+class _Load:
+    """Fills a `Run`. It asks the standby itself when each post arrives."""
+
+    def __init__(self, network: SocialNetwork, run: Run, name: str) -> None:
+        self._network = network
+        self._run = run
+        self._name = f"{name}-{run.rate}"
+        self._absent_at_s: dict[str, float] = {}
+        """The last time at which the standby lacked each post that has not arrived yet."""
+        self._request_ids: list[str] = []
+
+    async def run(self, half_way: Callable[[], None] = lambda: None) -> None:
+        run = self._run
+        watching = asyncio.create_task(self._watch_arrivals())
+        try:
+            async with asyncio.TaskGroup() as requests:
+                began_s = time.monotonic()
+                for number in range(run.posts):
+                    due_s = began_s + number / run.rate
+                    await asyncio.sleep(due_s - time.monotonic())
+                    if number == run.posts // 2:
+                        half_way()
+                    requests.create_task(self._post(number, due_s))
+            await self._collect(watching)
+        finally:
+            watching.cancel()
+            await asyncio.gather(watching, return_exceptions=True)
+
+    async def _post(self, number: int, due_s: float) -> None:
+        post_id = f"{self._name}-{number}"
+        self._absent_at_s[post_id] = time.monotonic()
+        try:
+            request_id = await self._network.post(post_id, number, WAIT_S_BY_LINE[self._run.line])
+        except OSError as error:
+            self._absent_at_s.pop(post_id, None)
+            self._run.errors.append(f"{post_id}: {error!r}")
+        else:
+            self._run.add("request", post_id, due_s, time.monotonic())
+            self._request_ids += filter(None, [request_id])
+
+    async def _watch_arrivals(self) -> None:
+        store = self._network.store
+        standby = store.connect(self._network.reader_region)
+        try:
+            while True:
+                asked_at_s, missing = time.monotonic(), list(self._absent_at_s)
+                for (post_id,) in await standby.run(store.find_posts, missing):
+                    absent_at_s = self._absent_at_s.pop(post_id, asked_at_s)
+                    self._run.add("arrival", post_id, absent_at_s, asked_at_s)
+                self._absent_at_s |= {
+                    one: asked_at_s for one in missing if one in self._absent_at_s
+                }
+                await asyncio.sleep(ARRIVAL_POLL_INTERVAL_S)
+        except ProbeError as error:
+            raise GeoStoreError(f"the standby does not answer: {error}") from error
+        finally:
+            await standby.close()
+
+    async def _collect(self, watching: asyncio.Task[None]) -> None:
+        """Reads the trace until every request has ended in all services."""
+        deadline_s = time.monotonic() + 2 * WAIT_S
+        while missing := self._run.missing_steps():
+            if watching.done():
+                watching.result()
+            if time.monotonic() > deadline_s:
+                self._run.errors.append(f"these steps did not end for every post: {missing}")
+                return
+            await asyncio.sleep(TRACE_POLL_INTERVAL_S)
+            for step in self._network.trace.read_new():
+                if step["post"].startswith(f"{self._name}-"):
+                    self._run.add_step(step)
+
+        async def has_settled() -> bool:
+            return not await self._network.unfinished(self._request_ids[-1])
+
+        if self._request_ids:
+            await until(has_settled, "the last request did not settle")
