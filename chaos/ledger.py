@@ -12,22 +12,17 @@ ledger finds these violations:
 
 from __future__ import annotations
 
-import enum
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+
+from chaos import history
+from chaos.history import Outcome as Outcome  # noqa: PLC0414 (exported)
+from chaos.history import SeenBranch as SeenBranch  # noqa: PLC0414 (exported)
 
 VIOLATIONS_KEPT = 50
 """Maximum of stored descriptions. Further violations are only counted."""
-
-
-class Outcome(enum.Enum):
-    """What a client knows of an operation."""
-
-    ACKNOWLEDGED = "acknowledged"
-    FAILED = "failed"
-    UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
@@ -40,6 +35,9 @@ class Write:
     acknowledged_s: float = math.inf
     revision: int = 0
     """Revision of the acknowledged operation."""
+    branch_id: str = ""
+    region: str | None = None
+    """Region of a close. None: the operation is a registration."""
 
 
 @dataclass(slots=True)
@@ -55,15 +53,6 @@ class BranchWrites:
     closes: dict[str, Write] = field(default_factory=dict)
     """One close per region in which a client tried to close the branch. A global branch has the
     region ""."""
-
-
-@dataclass(frozen=True, slots=True)
-class SeenBranch:
-    """A branch as one node returned it."""
-
-    branch_id: str
-    closed: Mapping[str, bool]
-    """Whether the branch is closed, per region."""
 
 
 @dataclass(slots=True)
@@ -85,9 +74,18 @@ class Violations:
 
 
 class Ledger:
-    """Records the operations of one run. See the module's docstring."""
+    """Records the operations of one run. See the module's docstring.
 
-    def __init__(self) -> None:
+    It passes all that it learns to `record`, so that another ledger can judge the run again.
+    """
+
+    def __init__(
+        self,
+        record: Callable[[history.Event], None] = lambda _event: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.record = record
+        self._clock = clock
         self.branches: dict[str, BranchWrites] = {}
         self.by_request: dict[str, list[str]] = {}
         self.outcomes = dict.fromkeys(Outcome, 0)
@@ -111,31 +109,51 @@ class Ledger:
         self, branch_id: str, request_id: str, service: str = "", regions: Sequence[str] = ()
     ) -> BranchWrites:
         """Records that a client is about to register a branch."""
-        branch = BranchWrites(branch_id, request_id, service, regions)
+        self.record(
+            history.Registering(
+                branch_id=branch_id, request_id=request_id, service=service, regions=regions
+            )
+        )
+        write = Write(self._clock(), branch_id=branch_id)
+        branch = BranchWrites(branch_id, request_id, service, regions, write)
         self.branches[branch_id] = branch
         self.by_request.setdefault(request_id, []).append(branch_id)
         return branch
 
     def close(self, branch_id: str, region: str) -> Write:
         """Records that a client is about to close an acknowledged branch in one region."""
-        return self.branches[branch_id].closes.setdefault(region, Write())
+        self.record(history.Closing(branch_id=branch_id, region=region))
+        write = Write(self._clock(), branch_id=branch_id, region=region)
+        return self.branches[branch_id].closes.setdefault(region, write)
 
     def end(self, write: Write, outcome: Outcome, revision: int = 0) -> None:
         """Records the outcome of an operation."""
+        self.record(
+            history.Ended(
+                branch_id=write.branch_id, region=write.region, outcome=outcome, revision=revision
+            )
+        )
         self.outcomes[outcome] += 1
         write.outcome, write.revision = outcome, revision
         if outcome is Outcome.ACKNOWLEDGED:
-            write.acknowledged_s = time.monotonic()
+            write.acknowledged_s = self._clock()
 
     def error(self, code: str) -> None:
         """Counts the error code of an operation that was not acknowledged."""
+        self.record(history.Errored(code=code))
         self.errors[code] = self.errors.get(code, 0) + 1
+
+    def violation(self, kind: str, description: str) -> None:
+        """Records a violation that the caller has found."""
+        self.record(history.Violated(kind=kind, description=description))
+        self.violations.add(kind, description)
 
     def answered(self, operation: str, revision: int) -> None:
         """Records the revision of an acknowledged operation.
 
         Each operation has a revision of its own.
         """
+        self.record(history.Committed(operation=operation, revision=revision))
         other = self._revisions.setdefault(revision, operation)
         if other != operation:
             both = f"{other} and {operation}"
@@ -147,6 +165,7 @@ class Ledger:
 
         `known` tells whether the node answered that it already had the operation.
         """
+        self.record(history.Repeated(operation=operation, known=known))
         self.repeated += 1
         if not known:
             self.violations.add("lost", f"a node did not know the acknowledged {operation}")
@@ -158,6 +177,7 @@ class Ledger:
 
         Call this after the load has ended. Returns the number of operations that were compared.
         """
+        self.record(history.Stored(node=node, request_id=request_id, seen=seen))
         checked = 0
         found: dict[str, SeenBranch] = {}
         for branch in seen:
@@ -205,6 +225,7 @@ class Ledger:
 
         Returns the number of operations that were compared.
         """
+        self.record(history.Sampled(node=node, acknowledged=acknowledged, seen=seen))
         found = {branch.branch_id: branch for branch in seen}
         for branch_id, regions in acknowledged.items():
             there = found.get(branch_id)

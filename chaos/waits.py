@@ -19,36 +19,13 @@ import datetime as dt
 import math
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 
+from chaos.history import Answer as Answer  # noqa: PLC0414 (exported)
 from chaos.ledger import BranchWrites, Ledger, Outcome
 
 LATE_S = 10.0
 """A wait that is blocked for longer than this after the last close is late. A failover is much
 shorter, also on a busy machine."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
-    """The answer to a wait or a check. Times are in monotonic seconds."""
-
-    request_id: str
-    nodes: tuple[str, ...]
-    """The nodes that the client could ask, the preferred one first."""
-    service: str
-    """Empty: all services."""
-    region: str
-    """Empty: all regions."""
-    min_revision: int | None
-    """Revision in the context of the caller. None: the call was linearizable."""
-    called_s: float
-    ended_s: float
-    deadline_s: float | None
-    """Time at which a wait times out. None: the call was a check."""
-    nothing_open: bool | None
-    """None: the call ended with an error."""
-    up_since_s: float = 0.0
-    """Since when one of the nodes has been up without interruption. Infinity: none is up."""
 
 
 class Answers:
@@ -74,6 +51,7 @@ class Answers:
         Returns how long the call took, in seconds. A wait counts from the moment at which it could
         have ended.
         """
+        self.ledger.record(answer)
         branches = [
             branch
             for branch_id in self.ledger.by_request.get(answer.request_id, ())
