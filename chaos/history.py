@@ -315,7 +315,8 @@ def read(directory: Path) -> tuple[list[Event], list[str]]:
                         events.append(event)
                         closed = isinstance(event, Closed) and event.size == size
                 except (ValueError, KeyError, TypeError):
-                    defects.setdefault(path.name, f"has no valid event in line {number}")
+                    defects[path.name] = f"has no valid event in line {number}"
+                    break  # later events could look wrong without this one
                 size += len(line)
         if not closed:
             unclosed[path.name] = size

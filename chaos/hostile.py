@@ -27,10 +27,10 @@ from statistics import fmean, median
 from typing import Any, TypeVar
 
 from chaos.attacks import ATTACK_S_MAX, ATTACKS, Target
-from chaos.kill import quantile
 from chaos.ledger import Ledger
 from chaos.load import CALL_TIMEOUT_S, KEEPER, REGIONS, run_load, spot_check
 from chaos.nodes import Nodes, NotRecovered
+from chaos.timeline import quantile
 from chaos.waits import LATE_S, Answer, Answers
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.results import (

@@ -27,6 +27,7 @@ from typing import Any
 from chaos.ledger import Ledger, Outcome
 from chaos.load import CALL_TIMEOUT_S, REGIONS, Prober, RecordedClient, run_load, spot_check
 from chaos.nodes import Nodes, NotRecovered, choose_victim
+from chaos.timeline import quantile
 from chaos.waits import Answers
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
@@ -266,17 +267,6 @@ class _Attack:
 
 
 # The report
-
-
-def quantile(seconds: Sequence[float], share: float) -> float:
-    """Returns the smallest value that at least `share` of the values do not exceed.
-
-    Returns NaN if there are no values.
-    """
-    ordered = sorted(seconds)
-    if not ordered:
-        return math.nan
-    return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
 def summary(result: KillResult) -> Iterator[str]:

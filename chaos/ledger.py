@@ -4,7 +4,8 @@ The load chooses every id and uses it once, so each write can be recognised. The
 operation is *acknowledged*, *failed* (the error guarantees that it had no effect) or *unknown*. The
 ledger finds these violations:
 
-- lost: an acknowledged operation is missing on a node;
+- lost: an acknowledged registration is missing on a node, or a node does not know a repetition;
+- reopened: a branch is open on a node after its close was acknowledged or a read showed it closed;
 - duplicated: a node lists a branch twice, or two operations have the same revision;
 - false failure: an operation took effect although its error guaranteed that it did not;
 - unexpected: a node stores a branch or a close that no client sent.
@@ -96,7 +97,10 @@ class Ledger:
         self.violations = Violations()
         self.revision = 0
         """The highest revision of an acknowledged write."""
+        self.closes_checked = 0
+        """How often a node was asked for a branch that had to be closed."""
         self._revisions: dict[int, str] = {}
+        self._seen_closed: set[tuple[str, str]] = set()
 
     @property
     def acknowledged(self) -> int:
@@ -195,9 +199,13 @@ class Ledger:
             for region, closed in {} if there is None else there.closed.items():
                 close = writes.closes.get(region)
                 if close is not None:
-                    self._compare(
-                        f"close of {branch_id} in {region} on {node}", close, there=closed
-                    )
+                    acknowledged = close.outcome is Outcome.ACKNOWLEDGED
+                    if acknowledged or (branch_id, region) in self._seen_closed:
+                        self._must_be_closed(node, branch_id, region, closed=closed)
+                    if closed:
+                        self._compare(
+                            f"close of {branch_id} in {region} on {node}", close, there=True
+                        )
                     checked += 1
                 elif closed:
                     self.violations.add("unexpected", f"close of {branch_id} in {region}")
@@ -235,9 +243,15 @@ class Ledger:
                 )
                 continue
             for region in regions:
-                if not there.closed.get(region):
-                    self.violations.add("lost", f"close of {branch_id} in {region} on {node}")
+                self._must_be_closed(node, branch_id, region, closed=bool(there.closed.get(region)))
+        for branch in seen:
+            self._seen_closed.update((branch.branch_id, r) for r, c in branch.closed.items() if c)
         return len(acknowledged) + sum(map(len, acknowledged.values()))
+
+    def _must_be_closed(self, node: str, branch_id: str, region: str, *, closed: bool) -> None:
+        self.closes_checked += 1
+        if not closed:
+            self.violations.add("reopened", f"{branch_id} in {region or 'all regions'} on {node}")
 
     def _compare(self, what: str, write: Write, *, there: bool) -> None:
         if write.outcome is Outcome.ACKNOWLEDGED and not there:

@@ -5,12 +5,12 @@ An answer is wrong in one of these ways:
 - false release: it says that nothing is open, but a branch in its scope was open all the time. The
   branch was acknowledged before the call, and its close was not even sent before the answer.
 - late release: a wait was still blocked long after all branches in its scope were closed, although
-  a node was up to answer it. An error at the end does not excuse the wait.
+  a node was up to answer it and no fault was active. An error at the end does not excuse the wait.
 - stale answer: a linearizable check says that a branch is open, but all closes were acknowledged
   before the call.
 
 Operations with an unknown outcome may have happened or not, so they prove nothing either way. All
-times come from the monotonic clock of this process, which sends every operation.
+times come from the monotonic clock.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from __future__ import annotations
 import datetime as dt
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from chaos.history import Answer as Answer  # noqa: PLC0414 (exported)
 from chaos.ledger import BranchWrites, Ledger, Outcome
@@ -29,10 +29,21 @@ shorter, also on a busy machine."""
 
 
 class Answers:
-    """Judges each answer when it arrives, and counts those that could have been wrong."""
+    """Judges each answer when it arrives, and counts those that could have been wrong.
 
-    def __init__(self, ledger: Ledger) -> None:
+    `faults` has the start and end of each fault, ordered by start. `wall_offset_s` is the wall
+    clock minus the monotonic clock, if the answers are not from this process.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        faults: Sequence[tuple[float, float]] = (),
+        wall_offset_s: float | None = None,
+    ) -> None:
         self.ledger = ledger
+        self._faults = faults
+        self._offset_s = time.time() - time.monotonic() if wall_offset_s is None else wall_offset_s
         self.released = 0
         self.timed_out = 0
         self.checks = 0
@@ -66,7 +77,7 @@ class Answers:
             self.guarded_checks += guarded
             linearizable = answer.min_revision is None
             if linearizable and not answer.nothing_open and closed_s <= answer.called_s:
-                self._add("stale answer", answer, f"last close: {_utc(closed_s)}")
+                self._add("stale answer", answer, f"last close: {self._utc(closed_s)}")
         else:
             self.released += answer.nothing_open
             self.timed_out += not answer.nothing_open
@@ -76,18 +87,27 @@ class Answers:
         free_s = answer.called_s
         if answer.deadline_s is not None:
             free_s = max(closed_s, answer.called_s, answer.up_since_s)
-            if answer.ended_s - free_s > LATE_S:
-                self._add("late release", answer, f"it could have ended at {_utc(free_s)}")
+            if self._calm_for_long(free_s, answer.ended_s):
+                self._add("late release", answer, f"it could have ended at {self._utc(free_s)}")
         if answer.nothing_open:
             for branch in _certainly_open(branches, answer, until_s=answer.ended_s):
                 write = branch.registration
                 self._add(
                     "false release",
                     answer,
-                    f"{branch.branch_id} was open: acknowledged at {_utc(write.acknowledged_s)} "
-                    f"with revision {write.revision}, closes sent: {_closes(branch)}",
+                    f"{branch.branch_id} was open: acknowledged at "
+                    f"{self._utc(write.acknowledged_s)} with revision {write.revision}, "
+                    f"closes sent: {self._closes(branch)}",
                 )
         return max(0.0, answer.ended_s - min(free_s, answer.deadline_s or math.inf))
+
+    def _calm_for_long(self, from_s: float, until_s: float) -> bool:
+        """Returns whether more than `LATE_S` passed without a fault between two times."""
+        for began_s, ended_s in self._faults:
+            if began_s - from_s > LATE_S or until_s - from_s <= LATE_S:
+                break
+            from_s = max(from_s, ended_s)
+        return until_s - from_s > LATE_S
 
     def _add(self, kind: str, answer: Answer, reason: str) -> None:
         call = "check" if answer.deadline_s is None else "wait"
@@ -99,9 +119,23 @@ class Answers:
             kind,
             f"{call} for {answer.request_id} through {', '.join(answer.nodes)} "
             f"(service {answer.service or 'any'}, region {answer.region or 'any'}, {freshness}), "
-            f"called at {_utc(answer.called_s)}, {said[answer.nothing_open]} at "
-            f"{_utc(answer.ended_s)}; {reason}",
+            f"called at {self._utc(answer.called_s)}, {said[answer.nothing_open]} at "
+            f"{self._utc(answer.ended_s)}; {reason}",
         )
+
+    def _closes(self, branch: BranchWrites) -> str:
+        sent = (f"{r or 'global'} at {self._utc(c.sent_s)}" for r, c in branch.closes.items())
+        return ", ".join(sent) or "none"
+
+    def _utc(self, monotonic_s: float) -> str:
+        return utc(monotonic_s + self._offset_s)
+
+
+def utc(wall_s: float) -> str:
+    """Returns a time as the logs of the nodes show it."""
+    if not math.isfinite(wall_s):
+        return "never"
+    return dt.datetime.fromtimestamp(wall_s, dt.UTC).strftime("%H:%M:%S.%f")[:-3]
 
 
 def _certainly_open(
@@ -137,16 +171,3 @@ def _closed_since(branches: Iterable[BranchWrites], answer: Answer) -> float:
 def _regions(branch: BranchWrites, region: str) -> list[str]:
     """Returns the regions of a branch that a wait for `region` looks at."""
     return [own for own in branch.regions or ("",) if not own or region in {"", own}]
-
-
-def _closes(branch: BranchWrites) -> str:
-    sent = (f"{region or 'global'} at {_utc(c.sent_s)}" for region, c in branch.closes.items())
-    return ", ".join(sent) or "none"
-
-
-def _utc(monotonic_s: float) -> str:
-    """Returns a time as the logs of the nodes show it."""
-    if not math.isfinite(monotonic_s):
-        return "never"
-    wall_s = time.time() - time.monotonic() + monotonic_s
-    return dt.datetime.fromtimestamp(wall_s, dt.UTC).strftime("%H:%M:%S.%f")[:-3]

@@ -56,12 +56,12 @@ BAD = {
     "a close is lost": (
         ledger(Outcome.ACKNOWLEDGED, eu=Outcome.ACKNOWLEDGED),
         [SeenBranch("b", OPEN)],
-        "lost",
+        "reopened",
     ),
     "the close of the other region": (
         ledger(Outcome.ACKNOWLEDGED, us=Outcome.ACKNOWLEDGED),
         [SeenBranch("b", {"eu": False, "us": False})],
-        "lost",
+        "reopened",
     ),
     "a branch is doubled": (
         ledger(Outcome.ACKNOWLEDGED),
@@ -109,7 +109,7 @@ WHILE_RUNNING: dict[str, tuple[list[SeenBranch], dict[str, int]]] = {
     "all there": ([SeenBranch("b", CLOSED_EU)], {}),
     "what came since": ([SeenBranch("b", CLOSED_EU), SeenBranch("c", OPEN)], {}),
     "no branch": ([], {"lost": 1}),
-    "no close": ([SeenBranch("b", OPEN)], {"lost": 1}),
+    "no close": ([SeenBranch("b", OPEN)], {"reopened": 1}),
 }
 
 

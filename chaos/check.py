@@ -1,0 +1,46 @@
+"""Judges the directory of a chaos run, and writes report.html and report.json into it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+from chaos import history, report, timeline, verdict
+
+EXIT_CODES = {"pass": 0, "fail": 1, "invalid": 3}
+NO_HISTORY = 2
+DESCRIPTIONS_PRINTED = 10
+
+
+def main(directory: Path) -> int:
+    """Judges a run, writes its reports, prints a summary and returns the exit status."""
+    try:
+        events, defects = history.read(directory)
+        judged = verdict.judge(events, defects)
+        series = timeline.measure(events, judged.run.at_s, judged.seconds)
+        values = asdict(judged) | {"series": [asdict(one) for one in series]}
+        (directory / "report.json").write_text(json.dumps(values, indent=1) + "\n", "utf-8")
+        (directory / "report.html").write_text(report.page(judged, series), "utf-8", "replace")
+    except OSError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return NO_HISTORY
+    for line in _summary(judged, series):
+        print(line)
+    print(f"report: {directory / 'report.html'}")
+    return EXIT_CODES[judged.verdict]
+
+
+def _summary(judged: verdict.Judgement, series: Sequence[timeline.Series]) -> Iterator[str]:
+    yield f"{judged.verdict}: {report.reason(judged)}"
+    yield from report.facts(judged)
+    for check in judged.checks:
+        yield (
+            f"{check.workload}: {check.promise}: "
+            f"{check.violations} violations in {check.judged} {check.cases}"
+        )
+    for one in series:
+        yield f"{one.name}: {report.figures(one)}"
+    yield from judged.descriptions[:DESCRIPTIONS_PRINTED]

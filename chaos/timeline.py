@@ -1,0 +1,105 @@
+"""Measures throughput, latency and windows without service in the history of a chaos run."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from chaos import history
+from chaos.history import Event, Outcome
+
+OUTAGE_S = 1.0
+"""A longer time in which no call of one kind succeeds is a window without service."""
+STEPS_MAX = 600
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The calls that succeeded in one step of time. Without a call, the latencies are None."""
+
+    from_s: float
+    until_s: float
+    per_second: float
+    p50_ms: float | None
+    p99_ms: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Series:
+    """One kind of call under load. Times are in seconds since the start of the run."""
+
+    name: str
+    calls: int
+    total: Step
+    steps: list[Step]
+    outages: list[tuple[float, float]]
+    """Start and end of each window without service."""
+
+
+def measure(events: Sequence[Event], start_s: float, seconds: float) -> list[Series]:
+    """Returns a series for each kind of call that was made in `seconds` from `start_s`."""
+    calls: dict[str, list[tuple[float, float | None]]] = {}
+    for name, called_s, ended_s, succeeded in _calls(events):
+        if 0 <= ended_s - start_s < seconds:
+            took_s = ended_s - called_s if succeeded else None
+            calls.setdefault(name, []).append((ended_s - start_s, took_s))
+    return [_series(name, calls[name], seconds) for name in sorted(calls)]
+
+
+def quantile(seconds: Sequence[float], share: float) -> float:
+    """Returns the smallest value that at least `share` of the values do not exceed.
+
+    Returns NaN if there are no values.
+    """
+    ordered = sorted(seconds)
+    if not ordered:
+        return math.nan
+    return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
+
+
+def _calls(events: Sequence[Event]) -> Iterator[tuple[str, float, float, bool]]:
+    """Yields the kind, start, end and success of each call."""
+    sent_s: dict[tuple[str, str | None], float] = {}
+    for event in events:
+        match event:
+            case history.Registering():
+                sent_s[event.branch_id, None] = event.at_s
+            case history.Closing():
+                sent_s[event.branch_id, event.region] = event.at_s
+            case history.Ended():
+                called_s = sent_s.pop((event.branch_id, event.region), event.at_s)
+                yield "API writes", called_s, event.at_s, event.outcome is Outcome.ACKNOWLEDGED
+            case history.Answer(deadline_s=None):
+                yield "API checks", event.called_s, event.ended_s, event.nothing_open is not None
+            case history.Written():
+                acknowledged = event.outcome is Outcome.ACKNOWLEDGED
+                yield "application writes", event.called_s, event.at_s, acknowledged
+            case history.Read(final=False):
+                yield "application waits and reads", event.called_s, event.at_s, event.granted
+            case _:
+                pass
+
+
+def _series(name: str, calls: list[tuple[float, float | None]], seconds: float) -> Series:
+    served = sorted((at_s, took_s) for at_s, took_s in calls if took_s is not None)
+    count = min(math.ceil(seconds), STEPS_MAX)
+    step_s = seconds / count
+    latencies: list[list[float]] = [[] for _ in range(count)]
+    for at_s, took_s in served:
+        latencies[min(int(at_s / step_s), count - 1)].append(took_s)
+    # The load ends before the run is healed, so only a call that failed extends the last window.
+    times = [0.0, *(at_s for at_s, _ in served), max(at_s for at_s, _ in calls)]
+    return Series(
+        name,
+        len(calls),
+        _step(0.0, seconds, [took_s for _, took_s in served]),
+        [_step(n * step_s, (n + 1) * step_s, took) for n, took in enumerate(latencies)],
+        [(a, b) for a, b in itertools.pairwise(times) if b - a > OUTAGE_S],
+    )
+
+
+def _step(from_s: float, until_s: float, latencies_s: list[float]) -> Step:
+    p50, p99 = (1000 * quantile(latencies_s, q) if latencies_s else None for q in (0.5, 0.99))
+    return Step(from_s, until_s, len(latencies_s) / (until_s - from_s), p50, p99)

@@ -1,0 +1,239 @@
+"""Judges the history of a chaos run.
+
+A run *fails* if a check finds a violation or the cluster does not recover. Otherwise it is
+*invalid* if it proves too little: its history is incomplete, a check had nothing to judge, or most
+faults are void. Any other run *passes*.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from chaos import history
+from chaos.history import Event
+from chaos.ledger import Ledger, Violations
+from chaos.reads import Reads
+from chaos.waits import Answers
+
+FRESH = "no stale read after a granted wait"
+DURABLE = "no acknowledged write lost"
+CLOSED = "no closed branch open again"
+ONCE = "one effect for each id"
+LIVE = "every wait for data that arrived ends"
+KINDS = {
+    FRESH: ("stale read", "false release"),
+    DURABLE: ("lost", "diverged"),
+    CLOSED: ("reopened", "stale answer"),
+    ONCE: ("duplicated", "false failure", "unexpected"),
+    LIVE: ("stuck wait", "late release"),
+}
+"""The kinds of violations that break each promise."""
+
+E = TypeVar("E", bound=Event)
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """One promise, as one workload has tested it."""
+
+    promise: str
+    workload: str
+    judged: int
+    """Number of cases that could have broken the promise."""
+    cases: str
+    violations: int
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """One fault. Times are in seconds since the start of the run."""
+
+    kind: str
+    target: str
+    began_s: float
+    ended_s: float
+    proof: str
+    """Empty: the fault is void."""
+    note: str
+    loses_data: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Judgement:
+    """What a history shows. Times are in seconds since the start of the run."""
+
+    verdict: str
+    reasons: list[str]
+    """Why the run has not passed."""
+    run: history.Started
+    seconds: float
+    """Duration of the load."""
+    checks: list[Check]
+    faults: list[Fault]
+    violations: dict[str, int]
+    descriptions: list[str]
+    """The first violations of each workload."""
+    violated_s: list[float]
+    """The tenths of a second in which a violation was seen."""
+    errors: dict[str, int]
+    lost_in_failover: int
+    """Number of acknowledged writes that a datastore lost when it failed over."""
+
+
+def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
+    """Runs all checks on what `history.read` returns."""
+    gaps = list(defects)
+    run = _first(events, history.Started)
+    if run is None:
+        gaps.append("the load never started")
+        at_s = events[0].at_s if events else 0.0
+        run = history.Started(at_s=at_s, scenario="", seed=0, nodes=0, workloads=(), command="")
+    last_s = events[-1].at_s if events else run.at_s
+    healed, finished = _first(events, history.Healed), _first(events, history.Finished)
+    faults = list(_faults(events, run.at_s, last_s))
+    replay = _Replay(events, run, faults)
+    checks = [check for check in replay.checks() if check.workload in run.workloads]
+    found = replay.ledger.violations, replay.reads.violations
+    violations = Counter(found[0].counts) + Counter(found[1].counts)
+
+    failures = [f"{count} x {kind}" for kind, count in violations.items()]
+    if finished is not None and finished.broken:
+        failures.append(finished.broken)
+    if finished is not None and finished.aborted:
+        gaps.append(f"the run was aborted: {finished.aborted}")
+    elif finished is None or healed is None:
+        gaps.append("the run did not reach its end")
+    gaps += replay.gaps()
+    if not checks:
+        gaps.append("no workload ran")
+    gaps += [f'"{c.promise}" had no {c.cases} to judge' for c in checks if not c.judged]
+    void = sum(not fault.proof for fault in faults)
+    if 2 * void > len(faults):
+        gaps.append(f"{void} of {len(faults)} faults are void")
+    return Judgement(
+        verdict="fail" if failures else "invalid" if gaps else "pass",
+        reasons=failures + gaps,
+        run=run,
+        seconds=(last_s if healed is None else healed.at_s) - run.at_s,
+        checks=checks,
+        faults=faults,
+        violations=dict(violations),
+        descriptions=found[0].descriptions + found[1].descriptions,
+        violated_s=sorted(replay.violated_s),
+        errors=replay.ledger.errors,
+        lost_in_failover=replay.reads.lost_in_failover,
+    )
+
+
+def _first(events: Sequence[Event], kind: type[E]) -> E | None:
+    return next((event for event in events if isinstance(event, kind)), None)
+
+
+def _faults(events: Sequence[Event], start_s: float, last_s: float) -> Iterator[Fault]:
+    ends = {event.number: event for event in events if isinstance(event, history.FaultEnded)}
+    never = history.FaultEnded(at_s=last_s, number=0, proof="", note="it never ended")
+    for began in events:
+        if isinstance(began, history.FaultBegan):
+            end = ends.get(began.number, never)
+            times = began.at_s - start_s, end.at_s - start_s
+            yield Fault(began.kind, began.target, *times, end.proof, end.note, began.loses_data)
+
+
+class _Replay:
+    """Passes the events of a history to the checkers, in the order of time."""
+
+    def __init__(self, events: Sequence[Event], run: history.Started, faults: list[Fault]) -> None:
+        spans = [(run.at_s + fault.began_s, run.at_s + fault.ended_s) for fault in faults]
+        failovers = [span for span, fault in zip(spans, faults, strict=True) if fault.loses_data]
+        self._now_s = run.at_s
+        self.ledger = Ledger(clock=lambda: self._now_s)
+        self.answers = Answers(self.ledger, spans, run.wall_s - run.at_s)
+        self.reads = Reads(events, failovers, run.wall_s - run.at_s)
+        self.violated_s: set[float] = set()
+        self._stored: set[str] = set()
+        self._compared = 0
+        self._orphan = ""
+        for event in events:
+            self._now_s, before = event.at_s, self._violations()
+            try:
+                self._apply(event)
+            except KeyError as error:
+                self._orphan = f"the history lacks the write of {error}"
+                break
+            if self._violations() > before:
+                self.violated_s.add(round(event.at_s - run.at_s, 1))
+
+    def checks(self) -> Iterator[Check]:
+        """Yields the checks of both workloads."""
+        ledger, answers, reads = self.ledger, self.answers, self.reads
+
+        def rows(workload: str, found: Violations, *all_: tuple[str, int, str]) -> Iterator[Check]:
+            for promise, judged, cases in all_:
+                count = sum(found.counts.get(kind, 0) for kind in KINDS[promise])
+                yield Check(promise, workload, judged, cases, count)
+
+        yield from rows(
+            "api",
+            ledger.violations,
+            (FRESH, answers.guarded_waits, "waits for an open branch"),
+            (DURABLE, self._compared if ledger.acknowledged else 0, "writes compared with a node"),
+            (CLOSED, ledger.closes_checked, "closes compared with a node"),
+            (ONCE, ledger.repeated, "writes sent twice"),
+            (LIVE, answers.woken_waits, "waits that a close ended"),
+        )
+        yield from rows(
+            "social",
+            reads.violations,
+            (FRESH, reads.granted, "reads after a granted wait"),
+            (DURABLE, reads.acknowledged, "final reads of acknowledged writes"),
+            (ONCE, reads.arrived, "final reads that found data"),
+            (LIVE, reads.arrived, "final waits for data that arrived"),
+        )
+
+    def gaps(self) -> Iterator[str]:
+        """Yields what the history lacks."""
+        if self._orphan:
+            yield self._orphan
+        if unread := len(self.ledger.by_request.keys() - self._stored):
+            yield f"{unread} requests were not read at the end"
+        if self.reads.unread:
+            yield f"{len(self.reads.unread)} writes of the application were not read at the end"
+
+    def _violations(self) -> int:
+        return sum(self.ledger.violations.counts.values()) + sum(
+            self.reads.violations.counts.values()
+        )
+
+    def _apply(self, event: Event) -> None:
+        ledger = self.ledger
+        match event:
+            case history.Registering():
+                ledger.registration(event.branch_id, event.request_id, event.service, event.regions)
+            case history.Closing():
+                ledger.close(event.branch_id, event.region)
+            case history.Ended():
+                branch = ledger.branches[event.branch_id]
+                write = branch.registration if event.region is None else branch.closes[event.region]
+                ledger.end(write, event.outcome, event.revision)
+            case history.Committed():
+                ledger.answered(event.operation, event.revision)
+            case history.Repeated():
+                ledger.repetition(event.operation, known=event.known)
+            case history.Errored():
+                ledger.error(event.code)
+            case history.Violated():
+                ledger.violation(event.kind, event.description)
+            case history.Sampled():
+                ledger.judge_while_running(event.node, event.acknowledged, event.seen)
+            case history.Stored():
+                self._stored.add(event.request_id)
+                self._compared += ledger.judge(event.node, event.request_id, event.seen)
+            case history.Answer():
+                self.answers.judge(event)
+            case history.Read():
+                self.reads.judge(event)
+            case _:
+                pass
