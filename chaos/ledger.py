@@ -4,7 +4,8 @@ The load chooses every id and uses it once, so each write can be recognised. The
 operation is *acknowledged*, *failed* (the error guarantees that it had no effect) or *unknown*. The
 ledger finds these violations:
 
-- lost: an acknowledged operation is missing on a node;
+- lost: an acknowledged registration is missing on a node, or a node does not know a repetition;
+- reopened: a branch is open on a node after its close was acknowledged or a read showed it closed;
 - duplicated: a node lists a branch twice, or two operations have the same revision;
 - false failure: an operation took effect although its error guaranteed that it did not;
 - unexpected: a node stores a branch or a close that no client sent.
@@ -12,22 +13,17 @@ ledger finds these violations:
 
 from __future__ import annotations
 
-import enum
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+
+from chaos import history
+from chaos.history import Outcome as Outcome  # noqa: PLC0414 (exported)
+from chaos.history import SeenBranch as SeenBranch  # noqa: PLC0414 (exported)
 
 VIOLATIONS_KEPT = 50
 """Maximum of stored descriptions. Further violations are only counted."""
-
-
-class Outcome(enum.Enum):
-    """What a client knows of an operation."""
-
-    ACKNOWLEDGED = "acknowledged"
-    FAILED = "failed"
-    UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
@@ -40,6 +36,9 @@ class Write:
     acknowledged_s: float = math.inf
     revision: int = 0
     """Revision of the acknowledged operation."""
+    branch_id: str = ""
+    region: str | None = None
+    """Region of a close. None: the operation is a registration."""
 
 
 @dataclass(slots=True)
@@ -55,15 +54,6 @@ class BranchWrites:
     closes: dict[str, Write] = field(default_factory=dict)
     """One close per region in which a client tried to close the branch. A global branch has the
     region ""."""
-
-
-@dataclass(frozen=True, slots=True)
-class SeenBranch:
-    """A branch as one node returned it."""
-
-    branch_id: str
-    closed: Mapping[str, bool]
-    """Whether the branch is closed, per region."""
 
 
 @dataclass(slots=True)
@@ -85,9 +75,18 @@ class Violations:
 
 
 class Ledger:
-    """Records the operations of one run. See the module's docstring."""
+    """Records the operations of one run. See the module's docstring.
 
-    def __init__(self) -> None:
+    It passes all that it learns to `record`, so that another ledger can judge the run again.
+    """
+
+    def __init__(
+        self,
+        record: Callable[[history.Event], None] = lambda _event: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.record = record
+        self._clock = clock
         self.branches: dict[str, BranchWrites] = {}
         self.by_request: dict[str, list[str]] = {}
         self.outcomes = dict.fromkeys(Outcome, 0)
@@ -98,7 +97,10 @@ class Ledger:
         self.violations = Violations()
         self.revision = 0
         """The highest revision of an acknowledged write."""
+        self.closes_checked = 0
+        """How often a node was asked for a branch that had to be closed."""
         self._revisions: dict[int, str] = {}
+        self._seen_closed: set[tuple[str, str]] = set()
 
     @property
     def acknowledged(self) -> int:
@@ -111,31 +113,51 @@ class Ledger:
         self, branch_id: str, request_id: str, service: str = "", regions: Sequence[str] = ()
     ) -> BranchWrites:
         """Records that a client is about to register a branch."""
-        branch = BranchWrites(branch_id, request_id, service, regions)
+        self.record(
+            history.Registering(
+                branch_id=branch_id, request_id=request_id, service=service, regions=regions
+            )
+        )
+        write = Write(self._clock(), branch_id=branch_id)
+        branch = BranchWrites(branch_id, request_id, service, regions, write)
         self.branches[branch_id] = branch
         self.by_request.setdefault(request_id, []).append(branch_id)
         return branch
 
     def close(self, branch_id: str, region: str) -> Write:
         """Records that a client is about to close an acknowledged branch in one region."""
-        return self.branches[branch_id].closes.setdefault(region, Write())
+        self.record(history.Closing(branch_id=branch_id, region=region))
+        write = Write(self._clock(), branch_id=branch_id, region=region)
+        return self.branches[branch_id].closes.setdefault(region, write)
 
     def end(self, write: Write, outcome: Outcome, revision: int = 0) -> None:
         """Records the outcome of an operation."""
+        self.record(
+            history.Ended(
+                branch_id=write.branch_id, region=write.region, outcome=outcome, revision=revision
+            )
+        )
         self.outcomes[outcome] += 1
         write.outcome, write.revision = outcome, revision
         if outcome is Outcome.ACKNOWLEDGED:
-            write.acknowledged_s = time.monotonic()
+            write.acknowledged_s = self._clock()
 
     def error(self, code: str) -> None:
         """Counts the error code of an operation that was not acknowledged."""
+        self.record(history.Errored(code=code))
         self.errors[code] = self.errors.get(code, 0) + 1
+
+    def violation(self, kind: str, description: str) -> None:
+        """Records a violation that the caller has found."""
+        self.record(history.Violated(kind=kind, description=description))
+        self.violations.add(kind, description)
 
     def answered(self, operation: str, revision: int) -> None:
         """Records the revision of an acknowledged operation.
 
         Each operation has a revision of its own.
         """
+        self.record(history.Committed(operation=operation, revision=revision))
         other = self._revisions.setdefault(revision, operation)
         if other != operation:
             both = f"{other} and {operation}"
@@ -147,6 +169,7 @@ class Ledger:
 
         `known` tells whether the node answered that it already had the operation.
         """
+        self.record(history.Repeated(operation=operation, known=known))
         self.repeated += 1
         if not known:
             self.violations.add("lost", f"a node did not know the acknowledged {operation}")
@@ -158,6 +181,7 @@ class Ledger:
 
         Call this after the load has ended. Returns the number of operations that were compared.
         """
+        self.record(history.Stored(node=node, request_id=request_id, seen=seen))
         checked = 0
         found: dict[str, SeenBranch] = {}
         for branch in seen:
@@ -175,9 +199,13 @@ class Ledger:
             for region, closed in {} if there is None else there.closed.items():
                 close = writes.closes.get(region)
                 if close is not None:
-                    self._compare(
-                        f"close of {branch_id} in {region} on {node}", close, there=closed
-                    )
+                    acknowledged = close.outcome is Outcome.ACKNOWLEDGED
+                    if acknowledged or (branch_id, region) in self._seen_closed:
+                        self._must_be_closed(node, branch_id, region, closed=closed)
+                    if closed:
+                        self._compare(
+                            f"close of {branch_id} in {region} on {node}", close, there=True
+                        )
                     checked += 1
                 elif closed:
                     self.violations.add("unexpected", f"close of {branch_id} in {region}")
@@ -205,6 +233,7 @@ class Ledger:
 
         Returns the number of operations that were compared.
         """
+        self.record(history.Sampled(node=node, acknowledged=acknowledged, seen=seen))
         found = {branch.branch_id: branch for branch in seen}
         for branch_id, regions in acknowledged.items():
             there = found.get(branch_id)
@@ -214,9 +243,15 @@ class Ledger:
                 )
                 continue
             for region in regions:
-                if not there.closed.get(region):
-                    self.violations.add("lost", f"close of {branch_id} in {region} on {node}")
+                self._must_be_closed(node, branch_id, region, closed=bool(there.closed.get(region)))
+        for branch in seen:
+            self._seen_closed.update((branch.branch_id, r) for r, c in branch.closed.items() if c)
         return len(acknowledged) + sum(map(len, acknowledged.values()))
+
+    def _must_be_closed(self, node: str, branch_id: str, region: str, *, closed: bool) -> None:
+        self.closes_checked += 1
+        if not closed:
+            self.violations.add("reopened", f"{branch_id} in {region or 'all regions'} on {node}")
 
     def _compare(self, what: str, write: Write, *, there: bool) -> None:
         if write.outcome is Outcome.ACKNOWLEDGED and not there:
