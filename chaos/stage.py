@@ -1,0 +1,104 @@
+"""Defines what workloads and faults must provide, and what the harness gives them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from chaos.history import History
+from chaos.ledger import Ledger
+from chaos.nodes import Nodes
+
+PROOF_TIMEOUT_S = 20.0
+POLL_S = 0.05
+EvidenceT = TypeVar("EvidenceT")
+
+
+class Void(Exception):
+    """A fault did not take effect. The message says what was missing."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stage:
+    """The running cluster, and the records of the run."""
+
+    nodes: Nodes
+    directory: Path
+    """Stays after the run. Logs belong here, and large files in a temporary directory."""
+    history: History
+    ledger: Ledger
+    """All writes to the cluster that the harness reads back at the end."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Turn:
+    """One occurrence of a fault."""
+
+    stage: Stage
+    rng: random.Random
+    hold_s: float
+    """How long the fault should last. It may last longer, until its proof is there."""
+    begin: Callable[[str], None]
+    """Records the start of the fault and its target. Call it right before you break anything."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A kind of fault."""
+
+    name: str
+    summary: str
+    """One line for `python -m chaos list`."""
+    cause: Callable[[Turn], Awaitable[str]]
+    """Causes the fault, undoes it, and returns what showed that it took effect.
+
+    It raises `Void` if nothing did, and `NotRecovered` if the product did not recover.
+    """
+    lane: str = "application"
+    """Faults of one lane follow each other. Those of different lanes overlap."""
+    loses_data: bool = False
+    """Whether a datastore may lose acknowledged writes through this fault."""
+
+
+class Workload(Protocol):
+    """Clients that use the cluster during a run. The constructor starts nothing."""
+
+    @property
+    def faults(self) -> Sequence[Fault]:
+        """The faults of the workload's own processes."""
+        ...
+
+    async def start(self, stage: Stage, rng: random.Random) -> None:
+        """Starts the servers and processes that the workload needs, and then its load."""
+        ...
+
+    async def drain(self) -> None:
+        """Ends the load and waits for the calls in flight. All faults are undone."""
+        ...
+
+    async def read_back(self) -> None:
+        """Makes the final reads and records them."""
+        ...
+
+    async def close(self) -> None:
+        """Ends everything quickly. Always called, also if `start` failed or was cancelled."""
+        ...
+
+
+async def evidence(look: Callable[[], Awaitable[EvidenceT | None]], missing: str) -> EvidenceT:
+    """Returns the first true value that `look` returns.
+
+    Raises:
+        Void: there was none within 20 s. `missing` is the message.
+    """
+    deadline_s = time.monotonic() + PROOF_TIMEOUT_S
+    while not (found := await look()):
+        if time.monotonic() > deadline_s:
+            raise Void(f"{missing} within {PROOF_TIMEOUT_S:g} s")
+        await asyncio.sleep(POLL_S)
+    return found
