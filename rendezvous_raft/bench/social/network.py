@@ -42,6 +42,7 @@ class SocialNetwork:
             the reader's.
         lag_s: How long the replication of PostgreSQL takes.
         one_way_s: How long a message takes from broker to broker.
+        logs: An existing directory for the trace and the logs of `processes`. None: `directory`.
     """
 
     def __init__(
@@ -51,8 +52,9 @@ class SocialNetwork:
         *,
         lag_s: float,
         one_way_s: float,
+        logs: Path | None = None,
     ) -> None:
-        self._directory = directory
+        self._directory = logs or directory
         self._endpoints = endpoints
         self.writer_region, self.reader_region = endpoints
         for name in ("postgres", "rabbitmq", "redis"):

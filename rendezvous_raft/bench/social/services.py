@@ -209,20 +209,27 @@ class WriteHomeTimeline(Service):
         self._timelines = timelines
 
     async def receive(self, message: aio_pika.abc.AbstractIncomingMessage) -> None:
-        """Handles a message. RabbitMQ delivers it again if this process dies first."""
+        """Handles a message. RabbitMQ delivers it again if this fails, or the process dies."""
         post, context = Post(**json.loads(message.body)), find_context(message.headers)
-        async with message.process():
-            with use_context(context), self._trace.step("deliver", post.post_id) as facts:
-                if context:
-                    await self._wait(post, facts)
-                # It reads even after a failed wait, to show what the read finds.
-                facts["read_at_s"] = time.monotonic()
-                select = "SELECT body FROM posts WHERE id = $1"
-                facts["found"] = await self._standby.fetchval(select, post.post_id) is not None
-                if facts["found"]:
-                    await self._add_to_timelines(post)
+        async with message.process(requeue=True):
+            try:
+                await self._deliver(post, context)
+            except Exception:
+                await asyncio.sleep(RETRY_PAUSE_S)
+                raise
         if context:
             self._close_work(TIMELINE, post, context.request_id)
+
+    async def _deliver(self, post: Post, context: RendezvousContext | None) -> None:
+        with use_context(context), self._trace.step("deliver", post.post_id) as facts:
+            if context:
+                await self._wait(post, facts)
+            # It reads even after a failed wait, so that the trace shows what a read finds then.
+            facts["read_at_s"] = time.monotonic()
+            select = "SELECT body FROM posts WHERE id = $1"
+            facts["found"] = await self._standby.fetchval(select, post.post_id) is not None
+            if facts["found"]:
+                await self._add_to_timelines(post)
 
     async def _wait(self, post: Post, facts: dict[str, Any]) -> None:
         """Waits for all services of the request, without having to know their names."""

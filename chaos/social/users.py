@@ -1,0 +1,166 @@
+"""Sends posts to the social network, and records what its writers and readers did."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from contextlib import suppress
+
+from chaos.history import History, Outcome, Read, Written
+from rendezvous_raft.bench.social.network import SocialNetwork
+from rendezvous_raft.bench.social.trace import Step
+from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.context import RendezvousContext, use_context
+from rendezvous_raft.errors import RendezvousError
+
+STORE = "postgres"
+POSTS_PER_S = 10.0
+WAIT_S = 10.0
+DRAIN_S = 30.0
+TRACE_POLL_S = 0.05
+FINAL_WAIT_S = 20.0
+SHORT_WAIT_S = 1.0
+"""For a post that has not arrived, and for all after the first one that was stuck."""
+FINAL_WAITS_AT_ONCE = 200
+
+
+class Users:
+    """The load of the workload. Faults use its records as their evidence."""
+
+    def __init__(self, network: SocialNetwork, history: History) -> None:
+        self.network = network
+        self._history = history
+        self.writes: list[Written] = []
+        """The posts whose request has ended, in this order."""
+        self.deliveries: list[Step] = []
+        """The messages whose post the reader has looked for, in this order."""
+        self.published_at_s: dict[str, float] = {}
+        self.times_delivered: Counter[str] = Counter()
+        self.in_flight: set[asyncio.Task[None]] = set()
+        self._contexts: dict[str, str] = {}
+        self._posts = 0
+        self._is_stuck = False
+
+    async def keep_posting(self, rng: random.Random) -> None:
+        """Posts at random times until it is cancelled."""
+        while True:
+            self.post()
+            await asyncio.sleep(rng.expovariate(POSTS_PER_S))
+
+    async def keep_recording(self) -> None:
+        """Copies the reads from the trace of the services to the history until it is cancelled."""
+        while True:
+            self._record()
+            await asyncio.sleep(TRACE_POLL_S)
+
+    def post(self) -> asyncio.Task[None]:
+        """Starts the request of one post."""
+        self._posts += 1
+        request = asyncio.create_task(self._post(self._posts))
+        self.in_flight.add(request)
+        request.add_done_callback(self.in_flight.discard)
+        return request
+
+    def acknowledged_since(self, since_s: float) -> list[Written]:
+        """Returns the acknowledged posts that were sent after a time."""
+        return [
+            write
+            for write in self.writes
+            if write.called_s > since_s and write.outcome is Outcome.ACKNOWLEDGED
+        ]
+
+    async def arrived(self, post_ids: list[str]) -> set[str]:
+        """Returns those of the posts that the server of the reader has."""
+        store = self.network.store
+        server = store.connect(self.network.reader_region)
+        try:
+            return {post_id for (post_id,) in await server.run(store.find_posts, post_ids)}
+        finally:
+            await server.close()
+
+    async def drain(self) -> None:
+        """Blocks until all requests have ended, the standby has caught up and the reader is idle."""
+        await asyncio.gather(*self.in_flight)
+        async with asyncio.timeout(2 * DRAIN_S):
+            await self.network.store.write("last", b"", None)
+            await self.network.store.wait_visible(self.network.reader_region, "last")
+        with suppress(TimeoutError):  # the final reads cover the posts that are left
+            async with asyncio.timeout(DRAIN_S):
+                while self.published_at_s.keys() - self.times_delivered:  # noqa: ASYNC110 - a file
+                    await asyncio.sleep(TRACE_POLL_S)
+
+    async def read_back(self, client: AsyncClient) -> None:
+        """Repeats the wait and the read of every post, as if its message came again."""
+        self._record()
+        arrived = await self.arrived(list(self._contexts))
+        contexts = iter(list(self._contexts.items()))
+
+        async def read_some() -> None:
+            for post_id, context in contexts:
+                await self._read_back(client, post_id, context, has_arrived=post_id in arrived)
+
+        await asyncio.gather(*(read_some() for _ in range(FINAL_WAITS_AT_ONCE)))
+
+    async def _read_back(
+        self, client: AsyncClient, post_id: str, context: str, *, has_arrived: bool
+    ) -> None:
+        region, called_s = self.network.reader_region, time.monotonic()
+        timeout_s = FINAL_WAIT_S if has_arrived and not self._is_stuck else SHORT_WAIT_S
+        try:
+            with use_context(RendezvousContext.decode(context)):
+                await client.wait_request(timeout=timeout_s, on_timeout="raise")
+        except RendezvousError as error:
+            granted, detail = False, f"{context}: {error!r}"
+            self._is_stuck |= has_arrived
+        else:
+            granted, detail = True, context
+        found = await self.network.store.read(region, post_id) is not None
+        self._history.record(
+            Read(
+                store=STORE,
+                key=post_id,
+                region=region,
+                called_s=called_s,
+                granted=granted,
+                copies=int(found),
+                final=True,
+                detail=detail,
+            )
+        )
+
+    async def _post(self, number: int) -> None:
+        post_id, called_s, outcome = f"post-{number}", time.monotonic(), Outcome.UNKNOWN
+        try:
+            with suppress(OSError):
+                await self.network.post(post_id, number, WAIT_S)
+                outcome = Outcome.ACKNOWLEDGED
+        finally:
+            self.writes.append(
+                Written(store=STORE, key=post_id, called_s=called_s, outcome=outcome)
+            )
+            self._history.record(self.writes[-1])
+
+    def _record(self) -> None:
+        for step in self.network.trace.read_new():
+            post_id = step["post"]
+            if step["step"] == "context":
+                self._contexts[post_id] = step["context"]
+            elif step["step"] == "publish" and "error" not in step:
+                self.published_at_s[post_id] = step["ended_s"]
+            elif "found" in step:
+                self.deliveries.append(step)
+                self.times_delivered[post_id] += 1
+                self._history.record(
+                    Read(
+                        at_s=step["read_at_s"],
+                        store=STORE,
+                        key=post_id,
+                        region=self.network.reader_region,
+                        called_s=step["began_s"],
+                        granted=step.get("timed_out") is False,
+                        copies=int(step["found"]),
+                        detail=self._contexts[post_id],
+                    )
+                )
