@@ -14,36 +14,24 @@ time from the signal to the first acknowledgement of a write that started after 
 
 from __future__ import annotations
 
-import asyncio
+import itertools
 import math
-import random
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from chaos import harness, scenario
+from chaos.api import ApiWorkload
 from chaos.ledger import Ledger, Outcome
-from chaos.load import CALL_TIMEOUT_S, REGIONS, Prober, RecordedClient, run_load, spot_check
-from chaos.nodes import Nodes, NotRecovered, choose_victim
 from chaos.waits import Answers
-from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
-from rendezvous_raft.devcluster.node_process import NodeFailed
+from rendezvous_raft.devcluster.cluster import node_command
 from rendezvous_raft.devcluster.topology import DevNode
 
 WRITERS_PER_NODE = 8
 """Half of the writers know only their own node. The other half can use every node."""
 READERS_PER_NODE = 4
-DOWN_S_MAX = 1.0
-"""Longest time that a killed node stays down."""
-BETWEEN_KILLS_S_MAX = 0.5
-FAILOVER_TIMEOUT_S = 30.0
-SPOT_CHECK_EVERY = 10
-SPOT_CHECK_REQUESTS = 30
-CONCURRENT_READS = 8
-"""Number of concurrent reads in the final check."""
 OPERATIONS_PER_KILL_MIN = 20
 """Minimum of acknowledged operations per kill. With fewer, the run counts as invalid."""
 WAITS_PER_KILL_MIN = 5
@@ -66,6 +54,13 @@ class KillPlan:
     all_kills: int = 20
     rate: float = 300.0
     """Highest number of operations per second, summed over all writers; 0 means no limit."""
+
+    def command_line(self) -> str:
+        """Returns the command that repeats the run."""
+        return (
+            f"python -m chaos kill --nodes {self.nodes} --kills {self.kills} "
+            f"--all-kills {self.all_kills} --rate {self.rate:g} --seed {self.seed}"
+        )
 
 
 @dataclass(slots=True)
@@ -122,147 +117,42 @@ async def run(
     progress: Callable[[str], None],
     command: Callable[[DevNode, Path], Sequence[str]] = node_command,
 ) -> KillResult:
-    """Starts a cluster, attacks it and returns the result.
+    """Runs the scenario `kill` with the plan's numbers of kills, and returns the result.
 
     Calls `progress` with a short text after each kill and each further step. `command` returns the
-    command of a node; tests replace it.
+    command of a node; tests replace it. No proxy is in the way, so that the times are the product's.
     """
-    result = KillResult(plan)
-    settings = ClusterSettings(
-        node_count=plan.nodes, regions=("eu", "us", "ap"), data_dir=plan.data_dir
+    singles = itertools.islice(itertools.cycle(("kill-leader", "kill-follower")), plan.kills)
+    changes = {"faults": (*singles, *["kill-all"] * plan.all_kills), "repeat": False}
+    workload = ApiWorkload(rate=plan.rate, writers=WRITERS_PER_NODE, readers=READERS_PER_NODE)
+    whole = harness.Plan(
+        name="kill",
+        scenario=scenario.load("kill").model_copy(update=changes),
+        seed=plan.seed,
+        directory=plan.data_dir,
+        nodes=plan.nodes,
+        duration_s=math.inf,
+        repeat_with=plan.command_line(),
+        command=command,
     )
-    started_s = time.monotonic()
-    async with DevCluster(settings, report=lambda _event: None, command=command) as cluster:
-        nodes = Nodes(cluster)
-        try:
-            await _Attack(nodes, result, progress).run()
-        except (NotRecovered, NodeFailed) as error:
-            result.broken = str(error)
-        finally:
-            result.proved_kills = nodes.proved_kills
-            result.seconds = time.monotonic() - started_s
-            await nodes.close()
+    done, started_s = harness.Run(whole, [workload], progress), time.monotonic()
+    await done.run()
+    result = KillResult(
+        plan,
+        leader_kills=done.proved.count("kill-leader"),
+        follower_kills=done.proved.count("kill-follower"),
+        all_kills=done.proved.count("kill-all"),
+        seconds=time.monotonic() - started_s,
+        checked_while_running=done.checked_while_running,
+        checked_at_the_end=done.checked_at_the_end,
+        digests=done.digests,
+        broken=done.broken or done.aborted,
+    )
+    if done.stage and workload.answers:
+        result.ledger, result.answers = done.stage.ledger, workload.answers
+        result.failovers_s, result.recoveries_s = done.stage.failovers_s, done.stage.recoveries_s
+        result.proved_kills = done.stage.nodes.proved_kills
     return result
-
-
-class _Attack:
-    """Attacks a running cluster once."""
-
-    def __init__(self, nodes: Nodes, result: KillResult, progress: Callable[[str], None]) -> None:
-        self._nodes = nodes
-        self._result = result
-        self._ledger = result.ledger
-        self._plan = result.plan
-        self._progress = progress
-        self._rng = random.Random(result.plan.seed)  # noqa: S311 (replayable)
-        self._kills = 0
-
-    async def run(self) -> None:
-        load = run_load(
-            self._nodes,
-            self._result.answers,
-            self._client,
-            self._rng,
-            writers=WRITERS_PER_NODE,
-            readers=READERS_PER_NODE,
-            rate=self._plan.rate,
-        )
-        async with load:
-            await self._nodes.caught_up()
-            for number in range(self._plan.kills):
-                await self._between()
-                await self._kill_one(number)
-            for _ in range(self._plan.all_kills):
-                await self._between()
-                await self._kill_all()
-        await self._check_everything()
-
-    def _client(self, names: Sequence[str]) -> AsyncClient:
-        endpoints = [self._nodes.addresses[name] for name in names]
-        return AsyncClient(endpoints, region=REGIONS[0], timeout=CALL_TIMEOUT_S)
-
-    async def _between(self) -> None:
-        if self._kills and self._kills % SPOT_CHECK_EVERY == 0:
-            requests = list(self._ledger.by_request)
-            sample = self._rng.sample(requests, min(SPOT_CHECK_REQUESTS, len(requests)))
-            self._result.checked_while_running += await spot_check(
-                self._nodes, self._ledger, sample
-            )
-        await asyncio.sleep(self._rng.uniform(0, BETWEEN_KILLS_S_MAX))
-        self._kills += 1
-
-    async def _kill_one(self, number: int) -> None:
-        leader, term = await self._nodes.leader()
-        victim = choose_victim(self._nodes.names, leader, number, self._rng)
-        down_s = self._rng.uniform(0, DOWN_S_MAX)
-        survivors = [name for name in self._nodes.names if name != victim]
-        async with AsyncExitStack() as stack:
-            clients = [await stack.enter_async_context(self._client([name])) for name in survivors]
-            for client in clients:  # connect first, so that the measured time is the failover alone
-                await client.cluster_status()
-            prober = self._prober(clients)
-            killed_s = await self._nodes.kill([victim])
-            took_s = await prober.first_acknowledgement(killed_s, FAILOVER_TIMEOUT_S)
-        if took_s is None:
-            raise NotRecovered(
-                f"no write was acknowledged within {FAILOVER_TIMEOUT_S:g} s of a kill"
-            )
-        # A new term proves that the killed node was still the leader.
-        led = victim == leader and (await self._nodes.leader())[1] > term
-        if led:
-            self._result.leader_kills += 1
-            self._result.failovers_s.append(took_s)
-        else:
-            self._result.follower_kills += 1
-        kind = "leader" if led else "follower"
-        self._progress(f"killed {victim} ({kind}), next write after {1000 * took_s:.0f} ms")
-        await asyncio.sleep(max(0.0, killed_s + down_s - time.monotonic()))
-        await self._nodes.start([victim])
-        await self._nodes.caught_up()
-
-    async def _kill_all(self) -> None:
-        names = list(self._nodes.names)
-        await self._nodes.kill(names)
-        await asyncio.sleep(self._rng.uniform(0, DOWN_S_MAX))
-        started_s = time.monotonic()
-        async with AsyncExitStack() as stack:
-            clients = [await stack.enter_async_context(self._client([name])) for name in names]
-            prober = self._prober(clients)
-            starting = asyncio.create_task(self._nodes.start(names))
-            try:
-                took_s = await prober.first_acknowledgement(started_s, 2 * FAILOVER_TIMEOUT_S)
-            finally:
-                await starting
-        if took_s is None:
-            raise NotRecovered("no write was acknowledged after all nodes were restarted")
-        self._result.all_kills += 1
-        self._result.recoveries_s.append(took_s)
-        self._progress(f"killed all nodes, next write {1000 * took_s:.0f} ms after the restart")
-        await self._nodes.caught_up()
-
-    def _prober(self, clients: list[AsyncClient]) -> Prober:
-        recorded = [RecordedClient(client, self._ledger) for client in clients]
-        return Prober(f"probe{self._kills}", recorded)
-
-    # Checks
-
-    async def _check_everything(self) -> None:
-        await self._nodes.caught_up()
-        revision = self._ledger.revision
-        for node in self._nodes.names:
-            self._progress(f"checking {len(self._ledger.by_request)} requests on {node}")
-            requests = iter(list(self._ledger.by_request))
-            readers = (self._read(node, requests, revision) for _ in range(CONCURRENT_READS))
-            await asyncio.gather(*readers)
-        digests = await self._nodes.digests(revision)
-        self._result.digests = len(digests)
-        if len({digest for _, digest in digests}) != 1:
-            self._ledger.violations.add("diverged", f"digests {digests}")
-
-    async def _read(self, node: str, requests: Iterator[str], revision: int) -> None:
-        for request_id in requests:
-            seen = await self._nodes.branches(node, request_id, revision)
-            self._result.checked_at_the_end += self._ledger.judge(node, request_id, seen)
 
 
 # The report
@@ -285,8 +175,7 @@ def summary(result: KillResult) -> Iterator[str]:
     yield f"{result.verdict()}: {_reason(result)}"
     yield (
         f"seed {plan.seed}, {plan.nodes} nodes, {result.seconds:.0f} s; repeat with: "
-        f"python -m chaos kill --nodes {plan.nodes} --kills {plan.kills} "
-        f"--all-kills {plan.all_kills} --rate {plan.rate:g} --seed {plan.seed}"
+        f"{plan.command_line()}"
     )
     yield (
         f"kills: {result.leader_kills} of a leader, {result.follower_kills} of a follower, "

@@ -36,6 +36,12 @@ BRANCH_REGIONS = ((), ("eu",), ("us",), ("eu", "us"))
 """The kinds of branches that a `Reader` registers. The first is global."""
 
 
+def connect(nodes: Nodes, names: Sequence[str]) -> AsyncClient:
+    """Returns a client for some nodes, the preferred one first."""
+    endpoints = [nodes.addresses[name] for name in names]
+    return AsyncClient(endpoints, region=REGIONS[0], timeout=CALL_TIMEOUT_S)
+
+
 class RecordedClient:
     """Sends writes through one client and records them in the ledger."""
 
@@ -145,6 +151,8 @@ class Writer:
         await self._pause()
         if closed and self._rng.random() < REPEATED_SHARE:
             await self._client.close_again(branch_id, region)
+        if closed and self._rng.random() < REPEATED_SHARE:
+            await self._client.register_again(branch_id)  # must not open the branch again
 
     async def _pause(self) -> None:
         if self._pause_s:
@@ -283,7 +291,7 @@ class Reader:
                 nothing_open = await call()
         except (NotFound, RequestExpired) as error:
             nodes = ", ".join(route.nodes)
-            self._ledger.violations.add("lost", f"{request_id}, asked through {nodes}: {error}")
+            self._ledger.violation("lost", f"{request_id}, asked through {nodes}: {error}")
             return
         except RendezvousError as error:
             self._ledger.error(error.code)
@@ -354,9 +362,12 @@ async def run_load(
             load.append(asyncio.create_task(reader.run(stop)))
         try:
             yield
-        finally:
             stop.set()
             await asyncio.gather(*load)
+        finally:
+            for task in load:
+                task.cancel()
+            await asyncio.wait(load)
 
 
 async def spot_check(nodes: Nodes, ledger: Ledger, requests: Sequence[str]) -> int:
@@ -395,16 +406,15 @@ class Prober:
         """
         answered: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         end_s = since_s + timeout_s
-        while not answered.done() and time.monotonic() < end_s:
-            if len(self._calls) < self.IN_FLIGHT_MAX:
-                for client in self._clients:
-                    self._number += 1
-                    call = asyncio.create_task(self._probe(client, self._number, answered))
-                    self._calls.add(call)
-                    call.add_done_callback(self._calls.discard)
-            await asyncio.wait([answered], timeout=self.PERIOD_S)
-        if self._calls:
-            await asyncio.gather(*self._calls)
+        async with asyncio.TaskGroup() as group:
+            while not answered.done() and time.monotonic() < end_s:
+                if len(self._calls) < self.IN_FLIGHT_MAX:
+                    for client in self._clients:
+                        self._number += 1
+                        call = group.create_task(self._probe(client, self._number, answered))
+                        self._calls.add(call)
+                        call.add_done_callback(self._calls.discard)
+                await asyncio.wait([answered], timeout=self.PERIOD_S)
         return answered.result() - since_s if answered.done() else None
 
     async def _probe(

@@ -5,16 +5,21 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar
 
 from chaos.history import History
+from chaos.hooks import Hooks
 from chaos.ledger import Ledger
 from chaos.nodes import Nodes
 
-PROOF_TIMEOUT_S = 20.0
+NODES = "nodes"
+"""The lane of faults that take nodes out of service. All have caught up before the next one."""
+BACKGROUND = "background"
+"""The lane of faults that a cluster must bear in addition."""
+PROOF_TIMEOUT_S = 30.0
 POLL_S = 0.05
 EvidenceT = TypeVar("EvidenceT")
 
@@ -33,6 +38,16 @@ class Stage:
     history: History
     ledger: Ledger
     """All writes to the cluster that the harness reads back at the end."""
+    hooks: Mapping[str, Hooks]
+    """The switches for the disk and the clock of each node."""
+    failovers_s: list[float] = field(default_factory=list)
+    """For each killed leader, the time until a write was acknowledged."""
+    recoveries_s: list[float] = field(default_factory=list)
+    """For each kill of all nodes, the time from their restart to an acknowledged write."""
+
+    def state_of(self, node: str) -> Path:
+        """Returns the data directory of a node."""
+        return self.directory / node / "state"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,11 +55,20 @@ class Turn:
     """One occurrence of a fault."""
 
     stage: Stage
+    number: int
+    """Counts the faults of the run."""
     rng: random.Random
     hold_s: float
     """How long the fault should last. It may last longer, until its proof is there."""
     begin: Callable[[str], None]
     """Records the start of the fault and its target. Call it right before you break anything."""
+
+    async def choose(self, *, leader: bool | None = None) -> tuple[str, int]:
+        """Returns the leader or a follower, and the current term. By default, chance decides."""
+        name, term = await self.stage.nodes.leader()
+        if leader is None:
+            leader = self.rng.random() < 1 / 2
+        return name if leader else self.rng.choice(self.stage.nodes.others(name)), term
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +118,7 @@ async def evidence(look: Callable[[], Awaitable[EvidenceT | None]], missing: str
     """Returns the first true value that `look` returns.
 
     Raises:
-        Void: there was none within 20 s. `missing` is the message.
+        Void: there was none within 30 s. `missing` is the message.
     """
     deadline_s = time.monotonic() + PROOF_TIMEOUT_S
     while not (found := await look()):

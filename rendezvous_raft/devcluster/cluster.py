@@ -118,6 +118,8 @@ class ClusterSettings:
     base_port: int = 0
     """First port (see `topology.py`). 0 chooses free ports."""
     latencies: RegionLatencies = field(default_factory=RegionLatencies)
+    all_links: bool = False
+    """Whether nodes without a distance also talk through links, so that these can be cut."""
     restart: bool = False
     """Whether to restart a node that exits."""
     tls: bool = False
@@ -448,7 +450,7 @@ class DevCluster:
         addresses: dict[str, str] = {}
         for peer in self._nodes:
             one_way_s = self._settings.latencies.one_way_s(node.region, peer.region)
-            if peer.name != node.name and one_way_s > 0:
+            if peer.name != node.name and (one_way_s > 0 or self._settings.all_links):
                 link = await self._open_link(peer.raft_address, one_way_s)
                 self._links[node.name, peer.name] = link
                 addresses[peer.name] = link.address

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import math
 import socket
 import struct
 from collections import deque
@@ -38,6 +39,8 @@ HELD_BYTES_MAX = 16 * 1024 * 1024
 """Bytes that one direction of a connection can hold: 1 Gbit/s for 128 ms."""
 CONNECTIONS_MAX = 1_024
 """Connections that one link accepts at a time. It refuses further ones."""
+SLICE_S = 0.02
+"""A link with a limited bandwidth delivers the bytes for this time at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +98,8 @@ class DelayLink:
         self.one_way_s = one_way_s
         """Delay of the chunks that are read from now on. Can be changed while the link runs."""
         self.jitter_s = jitter_s
+        self.bytes_per_s = 0.0
+        """Bandwidth of each direction of each connection; 0 means no limit. Can be changed."""
         self.held_bytes_max = held_bytes_max
         self.is_cut = False
         """Whether the link delivers nothing at the moment. Set it with `cut` and `heal`."""
@@ -229,6 +234,7 @@ class _Flow:
         self._on_end = on_end
         self._queue: deque[tuple[float, bytes | _End]] = deque()
         self._last_due_at = 0.0
+        self._busy_until = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._source: asyncio.Transport | None = None
         self._sink: asyncio.Transport | None = None
@@ -291,19 +297,28 @@ class _Flow:
     def _arm(self) -> None:
         self.stop_timer()
         if self._queue and self._sink is not None and not self._link.is_cut:
-            self._timer = self._loop.call_at(self._queue[0][0], self._deliver)
+            self._timer = self._loop.call_at(self._next_at(), self._deliver)
+
+    def _next_at(self) -> float:
+        return max(self._queue[0][0], self._busy_until)
 
     def _deliver(self) -> None:
         self._timer = None
         now = self._loop.time()
         while self._queue and self._sink is not None and not self._sink_full:
             # After an error, a transport is closing, and its protocol will be told soon.
-            if self._link.is_cut or self._queue[0][0] > now or self._sink.is_closing():
+            if self._link.is_cut or self._next_at() > now or self._sink.is_closing():
                 break
-            _, chunk = self._queue.popleft()
+            due_at, chunk = self._queue.popleft()
             if isinstance(chunk, _End):
                 self._end(self._sink, chunk)
             else:
+                if rate := self._link.bytes_per_s:
+                    size = math.ceil(rate * SLICE_S)
+                    chunk, rest = chunk[:size], chunk[size:]
+                    self._busy_until = now + len(chunk) / rate
+                    if rest:
+                        self._queue.appendleft((due_at, rest))
                 self.bytes_held -= len(chunk)
                 self._link.count_delivered(len(chunk), to_target=self._to_target)
                 self._sink.write(chunk)

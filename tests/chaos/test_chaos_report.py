@@ -21,7 +21,6 @@ from chaos.kill import (
     summary,
 )
 from chaos.ledger import Outcome
-from chaos.nodes import choose_victim
 
 KILLS = 4 + 3 * 1
 
@@ -99,13 +98,6 @@ def test_nothing_has_no_quantile_and_no_histogram() -> None:
 
 def test_a_histogram_has_every_bucket_in_between() -> None:
     assert histogram([0.31, 0.39, 0.55]) == {3: 2, 4: 0, 5: 1}
-
-
-def test_every_second_victim_is_the_leader(seed: int) -> None:
-    chance = random.Random(seed)
-    victims = [choose_victim(("n1", "n2", "n3"), "n2", n, chance) for n in range(40)]
-    assert victims[::2] == ["n2"] * 20
-    assert {*victims[1::2]} == {"n1", "n3"}
 
 
 def test_the_defaults_are_the_full_run() -> None:

@@ -1,0 +1,117 @@
+"""Runs a node whose disk and clock the harness can break: `python -m chaos.hooks ARGUMENT...`.
+
+The arguments are those of `rendezvous`. The switches are in a file beside the node's settings, which
+both processes map into memory. A switch therefore acts at once, and stays set across a restart.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import mmap
+import os
+import sys
+import time
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from rendezvous_raft import syncing
+from rendezvous_raft.__main__ import main
+from rendezvous_raft.replication.raft.links.connections import Message, Outbound
+from rendezvous_raft.replication.raft.links.messages import split_address
+from rendezvous_raft.replication.raft.log.files import RealFile
+
+
+class Hooks(ctypes.Structure):
+    """The switches of one node."""
+
+    full: bool
+    """Writes and allocations fail with ENOSPC, as on a full copy-on-write file system."""
+    failing: bool
+    """Syncs fail with EIO."""
+    sync_delay_s: float
+    clock_offset_s: float
+    """Added to the wall clock."""
+    hits: int
+    """Number of calls that a switch of the disk has delayed or failed. The node counts them."""
+
+    _fields_ = (
+        ("full", ctypes.c_bool),
+        ("failing", ctypes.c_bool),
+        ("sync_delay_s", ctypes.c_double),
+        ("clock_offset_s", ctypes.c_double),
+        ("hits", ctypes.c_uint64),
+    )
+
+
+def hooks_of(config_path: Path) -> Hooks:
+    """Returns the switches of the node with these settings. At first all are off."""
+    with config_path.with_name("hooks").open("a+b") as file:
+        file.truncate(ctypes.sizeof(Hooks))
+        return Hooks.from_buffer(mmap.mmap(file.fileno(), 0))
+
+
+def _hook_disk(hooks: Hooks) -> None:
+    def before_write() -> None:
+        if hooks.full:
+            hooks.hits += 1
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def before_sync() -> None:
+        if hooks.failing:
+            hooks.hits += 1
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        if delay_s := hooks.sync_delay_s:
+            hooks.hits += 1
+            time.sleep(delay_s)
+
+    _precede(RealFile, "write_at", before_write)
+    _precede(RealFile, "allocate", before_write)
+    _precede(syncing, "sync", before_sync)
+    _precede(syncing, "sync_content", before_sync)
+
+
+def _precede(owner: object, name: str, before: Callable[[], None]) -> None:
+    function = getattr(owner, name)
+
+    def hooked(*arguments: object) -> object:
+        before()
+        return function(*arguments)
+
+    setattr(owner, name, hooked)
+
+
+def _hook_clock(hooks: Hooks) -> None:
+    # The node reads the wall clock with `time_ns`. `time.time` must stay as it is: gRPC compares it
+    # with the clock of its C library, which a real jump would move too.
+    time_ns = time.time_ns
+    time.time_ns = lambda: time_ns() + int(hooks.clock_offset_s * 1e9)
+
+
+def _hook_dialling(config_path: Path) -> None:
+    # A node tries every address that it knows of a peer, and so would get around a broken proxy.
+    members = tomllib.loads(config_path.read_text(encoding="utf-8"))["members"]
+    proxies = {member["name"]: split_address(member["raft_address"]) for member in members}
+    dial = Outbound.dial
+
+    async def through_proxy(
+        self: Outbound, _host: str, _port: int, tls: Any, greeting: Message, *, silence_s: float
+    ) -> Message:
+        return await dial(self, *proxies[greeting["to"]], tls, greeting, silence_s=silence_s)
+
+    setattr(Outbound, "dial", through_proxy)  # noqa: B010 (type checkers refuse an assignment)
+
+
+def _run_node() -> None:
+    config_path = Path(sys.argv[sys.argv.index("--config") + 1])
+    hooks = hooks_of(config_path)
+    _hook_disk(hooks)
+    _hook_clock(hooks)
+    _hook_dialling(config_path)
+    main()
+
+
+if __name__ == "__main__":
+    _run_node()

@@ -1,0 +1,92 @@
+"""Reads scenarios: which workloads run, which faults hit them, and at what pace."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+
+from chaos.api import ApiWorkload
+from chaos.faults import CLUSTER_FAULTS
+from chaos.stage import Fault, Workload
+
+FOLDER = Path(__file__).with_name("scenarios")
+
+
+def _ascending(pair: tuple[float, float]) -> tuple[float, float]:
+    if pair[0] > pair[1]:
+        raise ValueError("the shorter time must come first")
+    return pair
+
+
+Seconds = Annotated[float, Field(ge=0, le=3_600)]
+Range = Annotated[tuple[Seconds, Seconds], AfterValidator(_ascending)]
+
+
+class Scenario(BaseModel):
+    """The content of a scenario's file. chaos/README.md describes the keys."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    summary: str = ""
+    workloads: tuple[Literal["api", "social"], ...] = Field(default=("api",), min_length=1)
+    faults: tuple[str, ...] | None = None
+    """None: all faults of the cluster and of the workloads."""
+    order: Literal["shuffled", "listed"] = "shuffled"
+    repeat: bool = True
+    hold_s: Range = (1.0, 5.0)
+    pause_s: Range = (0.5, 2.0)
+    stretch_s: Annotated[Seconds, Field(gt=0)] = 60.0
+    quiet_s: Seconds = 12.0
+    rate: float = Field(default=60.0, ge=0, allow_inf_nan=False)
+
+    def new_workloads(self) -> list[Workload]:
+        """Returns the workloads, not started yet."""
+        found: list[Workload] = []
+        if "social" in self.workloads:  # first, because it takes long to start
+            from chaos.social import SocialWorkload  # noqa: PLC0415 (needs drivers)
+
+            found.append(SocialWorkload())
+        if "api" in self.workloads:
+            found.append(ApiWorkload(rate=self.rate))
+        return found
+
+    def faults_of(self, workloads: list[Workload]) -> list[Fault]:
+        """Returns the faults of the scenario. Raises `ValueError` for an unknown name."""
+        own = [fault for workload in workloads for fault in workload.faults]
+        known = {fault.name: fault for fault in (*CLUSTER_FAULTS, *own)}
+        names = list(known) if self.faults is None else self.faults
+        if unknown := [name for name in names if name not in known]:
+            raise ValueError(
+                f"faults: no such fault with the workloads {', '.join(self.workloads)}: "
+                f"{', '.join(unknown)}; `python -m chaos list` shows all"
+            )
+        return [known[name] for name in names]
+
+
+def names() -> list[str]:
+    """Returns the names of the scenarios in `scenarios/`."""
+    return sorted(path.stem for path in FOLDER.glob("*.toml"))
+
+
+def load(name: str) -> Scenario:
+    """Returns the scenario with this name, or the one in this file.
+
+    Raises:
+        ValueError: there is none, or it is invalid.
+    """
+    path = FOLDER / f"{name}.toml" if name in names() else Path(name)
+    try:
+        scenario = Scenario.model_validate(tomllib.loads(path.read_text(encoding="utf-8-sig")))
+        scenario.faults_of(scenario.new_workloads())
+    except OSError as error:
+        known = ", ".join(names())
+        raise ValueError(f"cannot read {name}: {error.strerror}; the names are {known}") from None
+    except ValidationError as error:
+        problems = (f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+        raise ValueError(f"{path}: {'; '.join(problems)}") from None
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from None
+    return scenario
