@@ -25,6 +25,7 @@ from typing import Any
 from chaos import harness, scenario
 from chaos.api import ApiWorkload
 from chaos.ledger import Ledger, Outcome
+from chaos.timeline import quantile
 from chaos.waits import Answers
 from rendezvous_raft.devcluster.cluster import node_command
 from rendezvous_raft.devcluster.topology import DevNode
@@ -156,17 +157,6 @@ async def run(
 
 
 # The report
-
-
-def quantile(seconds: Sequence[float], share: float) -> float:
-    """Returns the smallest value that at least `share` of the values do not exceed.
-
-    Returns NaN if there are no values.
-    """
-    ordered = sorted(seconds)
-    if not ordered:
-        return math.nan
-    return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
 def summary(result: KillResult) -> Iterator[str]:
