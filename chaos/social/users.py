@@ -81,7 +81,7 @@ class Users:
             await server.close()
 
     async def drain(self) -> None:
-        """Blocks until all requests have ended, the standby has caught up and the reader is idle."""
+        """Blocks until all requests have ended, and the standby and the reader have caught up."""
         await asyncio.gather(*self.in_flight)
         async with asyncio.timeout(2 * DRAIN_S):
             await self.network.store.write("last", b"", None)
