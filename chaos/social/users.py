@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from chaos.history import History, Outcome, Read, Written
 from rendezvous_raft.bench.social.network import SocialNetwork
+from rendezvous_raft.bench.social.services import STORAGE
 from rendezvous_raft.bench.social.trace import Step
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.context import RendezvousContext, use_context
@@ -18,6 +19,8 @@ from rendezvous_raft.errors import RendezvousError
 STORE = "postgres"
 POSTS_PER_S = 10.0
 WAIT_S = 10.0
+SCOPES = (STORAGE, "")
+"""Readers take turns in waiting for one service and for all."""
 DRAIN_S = 30.0
 TRACE_POLL_S = 0.05
 FINAL_WAIT_S = 20.0
@@ -134,7 +137,7 @@ class Users:
         post_id, called_s, outcome = f"post-{number}", time.monotonic(), Outcome.UNKNOWN
         try:
             with suppress(OSError):
-                await self.network.post(post_id, number, WAIT_S)
+                await self.network.post(post_id, number, WAIT_S, SCOPES[number % len(SCOPES)])
                 outcome = Outcome.ACKNOWLEDGED
         finally:
             self.writes.append(

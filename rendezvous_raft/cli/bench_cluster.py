@@ -230,6 +230,13 @@ def failover(*, kills: int, output_dir: Path) -> None:
 @_number("--lag-median-ms", 200, 30_000, "Delay of the replication of PostgreSQL.")
 @region_options
 @click.option("-ncc", "ncc", is_flag=True, help="Also measure all calls without the waiting.")
+@click.option(
+    "--wait-for",
+    type=click.Choice(("post-storage", "all")),
+    default="post-storage",
+    show_default=True,
+    help="What the reader waits for. all: every service, except for the reader's own zone.",
+)
 def social(
     *,
     rate: Sequence[int],
@@ -238,6 +245,7 @@ def social(
     regions: tuple[str, ...],
     rtt_ms: str,
     ncc: bool,
+    wait_for: str,
     output_dir: Path,
 ) -> None:
     """Measure a social network of three services.
@@ -261,6 +269,7 @@ def social(
         regions=regions,
         latencies=latencies,
         ncc=ncc,
+        wait_for="" if wait_for == "all" else wait_for,
     )
 
 

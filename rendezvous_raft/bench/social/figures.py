@@ -34,6 +34,8 @@ class Run:
     line: str
     rate: int
     posts: int
+    wait_for: str
+    """See `Post`."""
     steps: dict[str, dict[str, Step]] = field(default_factory=lambda: defaultdict(dict))
     """By the name of the step, and then by post. Of a repeated step, the first."""
     errors: list[str] = field(default_factory=list)
@@ -73,6 +75,7 @@ def summarize(runs: Sequence[Run], *, lag_s: float, one_way_s: float) -> Report:
         "Real PostgreSQL, RabbitMQ and Redis. Regions are processes with one clock, joined by"
         f" proxies. The replication takes {lag_s * 1_000:g} ms and a message"
         f" {one_way_s * 1_000:g} ms: the stale reads of the baseline follow from these inputs."
+        f" The reader waits for {runs[0].wait_for or 'all services'}."
         " A point that the machine has not carried measures the machine.",
         COLUMNS,
     )

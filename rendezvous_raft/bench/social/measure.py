@@ -35,6 +35,7 @@ async def measure_social(
     regions: tuple[str, ...],
     latencies: RegionLatencies,
     ncc: bool,
+    wait_for: str,
 ) -> Report:
     """Measures each line at each rate. The first region has the writers, the second the reader."""
     phase("starting")
@@ -58,7 +59,7 @@ async def measure_social(
             for rate in rates:
                 for line in (line for line in WAIT_S_BY_LINE if ncc or line != NCC):
                     phase(f"{line}, {rate}/s")
-                    run = Run(line, rate, posts=round(rate * seconds))
+                    run = Run(line, rate, round(rate * seconds), wait_for)
                     await _measure(cluster, network, run, warms_up=line == BASELINE)
                     runs.append(run)
             phase("stopping")
@@ -72,7 +73,9 @@ async def _measure(
     if await move_leader(cluster.nodes, network.writer_region) != network.writer_region:
         run.errors.append("the leader could not be moved to the writer's region")
     if warms_up:  # opens connections, and returns to those of a node that was killed
-        await _Load(network, Run(RENDEZVOUS, run.rate, WARM_UP_POSTS), "warm-up").run()
+        await _Load(
+            network, Run(RENDEZVOUS, run.rate, WARM_UP_POSTS, run.wait_for), "warm-up"
+        ).run()
     leader = cluster.process(cluster.nodes[0].name)
     bytes_before = await network.store.stored_bytes()
     await _Load(network, run, run.line).run(leader.kill if run.line == KILLED else lambda: None)
@@ -112,15 +115,17 @@ class _Load:
             await asyncio.gather(watching, return_exceptions=True)
 
     async def _post(self, number: int, due_s: float) -> None:
-        post_id = f"{self._name}-{number}"
+        post_id, run = f"{self._name}-{number}", self._run
         self._absent_at_s[post_id] = time.monotonic()
         try:
-            request_id = await self._network.post(post_id, number, WAIT_S_BY_LINE[self._run.line])
+            request_id = await self._network.post(
+                post_id, number, WAIT_S_BY_LINE[run.line], run.wait_for
+            )
         except OSError as error:
             self._absent_at_s.pop(post_id, None)
-            self._run.errors.append(f"{post_id}: {error!r}")
+            run.errors.append(f"{post_id}: {error!r}")
         else:
-            self._run.add("request", post_id, due_s, time.monotonic())
+            run.add("request", post_id, due_s, time.monotonic())
             self._request_ids += filter(None, [request_id])
 
     async def _watch_arrivals(self) -> None:

@@ -101,13 +101,15 @@ class SocialNetwork:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def post(self, post_id: str, number: int, wait_s: float | None) -> str:
+    async def post(self, post_id: str, number: int, wait_s: float | None, wait_for: str) -> str:
         """Sends a post as one of the users. Returns the id of its request. See `Post`.
 
         Raises:
             OSError: The post may not be stored or announced.
         """
-        post = Post(post_id=post_id, author=number % USERS, text=TEXT, wait_s=wait_s)
+        post = Post(
+            post_id=post_id, author=number % USERS, text=TEXT, wait_s=wait_s, wait_for=wait_for
+        )
         return await self._call("POST", COMPOSE, "/posts", asdict(post))
 
     async def unfinished(self, request_id: str) -> list[str]:

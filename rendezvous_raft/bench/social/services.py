@@ -18,10 +18,10 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Awaitable
-from contextlib import suppress
-from dataclasses import asdict, dataclass
-from typing import Any
+from collections.abc import Awaitable, Iterable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any, ClassVar
 
 import aio_pika
 import aiohttp
@@ -30,7 +30,7 @@ from redis.asyncio import Redis
 
 from rendezvous_raft.bench.social.trace import Trace
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client.arguments import BranchSpec
+from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
 from rendezvous_raft.context import FIRST_REVISION, RendezvousContext, use_context
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import find_context
@@ -41,12 +41,14 @@ ROOT_ZONE, STORAGE_ZONE, TIMELINE_ZONE = "", "0", "1"
 FOLLOWERS = 5
 BACKGROUND_S = 30.0
 """How long a call to Rendezvous may take if no request waits for it."""
+GATHER_S = 0.2
+CLOSES_MAX = 500
 RETRY_S = 10.0
 """How long compose-post repeats a call to post-storage."""
 RETRY_PAUSE_S = 0.25
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Post:
     """What a user sends to compose-post."""
 
@@ -56,6 +58,8 @@ class Post:
     """The message to write-home-timeline leaves it out."""
     wait_s: float | None
     """How long the reader waits for the post. None: the request does not use Rendezvous."""
+    wait_for: str = STORAGE
+    """The service that the reader waits for. Empty: all services."""
 
 
 def work_id(service: str, request_id: str) -> str:
@@ -71,30 +75,53 @@ def write_id(request_id: str) -> str:
 class Service:
     """Makes the calls to Rendezvous that no request has to wait for."""
 
+    name: ClassVar[str]
+
     def __init__(self, rendezvous: AsyncClient, trace: Trace) -> None:
         self._rendezvous = rendezvous
         self._trace = trace
         self._tasks: set[asyncio.Task[None]] = set()
+        self._finished: dict[str, str] = {}
+        """The request of each post whose branch of this service is about to be closed."""
 
-    def _in_background(self, step: str, post: Post, call: Awaitable[object]) -> None:
+    def _in_background(self, step: str, post_ids: Iterable[str], call: Awaitable[None]) -> None:
         async def run() -> None:
-            with suppress(RendezvousError), self._trace.step(step, post.post_id):
-                await call  # The trace has the error.
+            with suppress(RendezvousError), ExitStack() as steps:  # the trace has the error
+                for post_id in post_ids:
+                    steps.enter_context(self._trace.step(f"{self.name} {step}", post_id))
+                await call
 
         task = asyncio.create_task(run())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _close_work(self, service: str, post: Post, request_id: str) -> None:
-        """Closes the branch of a service. The close may overtake the registration."""
-        close = self._rendezvous.close_branch(
-            work_id(service, request_id), self._rendezvous.region, await_registration=BACKGROUND_S
-        )
-        self._in_background(f"{service} close", post, close)
+    def _finish(self, post: Post, request_id: str) -> None:
+        """Closes the branch of this service soon. Nobody reads after it, so closes can gather."""
+        if not self._finished:
+            asyncio.get_running_loop().call_later(GATHER_S, self._close_finished)
+        self._finished[post.post_id] = request_id
+
+    def _close_finished(self) -> None:
+        finished, self._finished = list(self._finished.items()), {}
+        for first in range(0, len(finished), CLOSES_MAX):
+            batch = dict(finished[first : first + CLOSES_MAX])
+            self._in_background("close", batch, self._close(batch.values()))
+
+    async def _close(self, request_ids: Iterable[str]) -> None:
+        """A close can overtake the registration of its branch, so the node waits for that."""
+        closes = [
+            CloseSpec(work_id(self.name, one), self._rendezvous.region) for one in request_ids
+        ]
+        closed = await self._rendezvous.close_branches(closes, await_registration=BACKGROUND_S)
+        for result in closed.results:
+            if result.failure:
+                raise result.failure
 
 
 class ComposePost(Service):
     """Begins a request, and starts its two parts."""
+
+    name = COMPOSE
 
     def __init__(
         self,
@@ -124,14 +151,14 @@ class ComposePost(Service):
             request_id, TIMELINE_ZONE, FIRST_REVISION, unacknowledged=(write_id(request_id),)
         )
         self._trace.note("context", post.post_id, context=to_timeline.encode())
-        self._in_background(f"{COMPOSE} register", post, self._register(request_id))
+        self._in_background("register", [post.post_id], self._register(request_id))
         try:
             await _both(
                 self._store(post, to_storage.to_headers()),
                 self._publish(post, to_timeline.to_headers()),
             )
         finally:
-            self._close_work(COMPOSE, post, request_id)
+            self._finish(post, request_id)
         return request_id
 
     async def unfinished(self, request_id: str) -> list[str]:
@@ -163,12 +190,12 @@ class ComposePost(Service):
         async with asyncio.timeout(RETRY_S):
             while True:
                 with suppress(aiohttp.ClientError):
-                    async with self._storage.post("/posts", json=asdict(post), headers=headers):
+                    async with self._storage.post("/posts", json=vars(post), headers=headers):
                         return
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _publish(self, post: Post, headers: dict[str, str]) -> None:
-        body = json.dumps({"post_id": post.post_id, "author": post.author, "wait_s": post.wait_s})
+        body = json.dumps({name: value for name, value in vars(post).items() if name != "text"})
         size = len(body) + sum(len(name) + len(value) for name, value in headers.items())
         with self._trace.step("publish", post.post_id, bytes=size):
             await self._exchange.publish(aio_pika.Message(body.encode(), headers={**headers}), "")
@@ -176,6 +203,8 @@ class ComposePost(Service):
 
 class PostStorage(Service):
     """Writes posts to the primary of PostgreSQL."""
+
+    name = STORAGE
 
     def __init__(
         self, rendezvous: AsyncClient, trace: Trace, *, reader_region: str, primary: asyncpg.Pool
@@ -195,11 +224,13 @@ class PostStorage(Service):
                 insert = "INSERT INTO posts VALUES ($1, $2) ON CONFLICT DO NOTHING"
                 await database.execute(insert, post.post_id, post.text.encode())
         if context:
-            self._close_work(STORAGE, post, context.request_id)
+            self._finish(post, context.request_id)
 
 
 class WriteHomeTimeline(Service):
     """Reads each announced post from the standby, and adds it to the timelines of followers."""
+
+    name = TIMELINE
 
     def __init__(
         self, rendezvous: AsyncClient, trace: Trace, *, standby: asyncpg.Pool, timelines: Redis
@@ -218,7 +249,7 @@ class WriteHomeTimeline(Service):
                 await asyncio.sleep(RETRY_PAUSE_S)
                 raise
         if context:
-            self._close_work(TIMELINE, post, context.request_id)
+            self._finish(post, context.request_id)
 
     async def _deliver(self, post: Post, context: RendezvousContext | None) -> None:
         with use_context(context), self._trace.step("deliver", post.post_id) as facts:
@@ -232,11 +263,11 @@ class WriteHomeTimeline(Service):
                 await self._add_to_timelines(post)
 
     async def _wait(self, post: Post, facts: dict[str, Any]) -> None:
-        """Waits for all services of the request, without having to know their names."""
+        """Blocks until the post is visible in this region, or the timeout has passed."""
         with suppress(RendezvousError), self._trace.step(f"{TIMELINE} wait", post.post_id):
-            # The branch of this service stays open in this region until it has finished. The wait
-            # ignores it, because the context is in the same zone.
-            result = await self._rendezvous.wait_request(timeout=post.wait_s)
+            # The branch of this service stays open here until it has finished. A wait for all
+            # services would wait for itself, if that branch were not in the zone of its context.
+            result = await self._rendezvous.wait_request(service=post.wait_for, timeout=post.wait_s)
             facts.update(timed_out=result.timed_out, prevented=result.prevented_inconsistency)
 
     async def _add_to_timelines(self, post: Post) -> None:
