@@ -15,11 +15,12 @@ from rendezvous_raft.bench.trial import move_leader
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.topology import RegionLatencies
+from rendezvous_raft.markers import MARKER_TABLE
 from rendezvous_raft.monitor.ports import ProbeError
 
 WAIT_S = 60.0
 WAIT_S_BY_LINE = {BASELINE: None, NCC: 0.0, RENDEZVOUS: WAIT_S, KILLED: WAIT_S}
-WARM_UP_POSTS = 20
+WARM_UP_POSTS = 10
 ARRIVAL_POLL_INTERVAL_S = 0.004
 """Half of it is the largest error in the time of an arrival, as long as this process keeps up."""
 TRACE_POLL_INTERVAL_S = 0.1
@@ -60,30 +61,41 @@ async def measure_social(
                 for line in (line for line in WAIT_S_BY_LINE if ncc or line != NCC):
                     phase(f"{line}, {rate}/s")
                     run = Run(line, rate, round(rate * seconds), wait_for)
-                    await _measure(cluster, network, run, warms_up=line == BASELINE)
+                    await _measure(cluster, network, run)
                     runs.append(run)
             phase("stopping")
     return summarize(runs, lag_s=lag_s, one_way_s=one_way_s)
 
 
-async def _measure(
-    cluster: DevCluster, network: SocialNetwork, run: Run, *, warms_up: bool
-) -> None:
+async def _measure(cluster: DevCluster, network: SocialNetwork, run: Run) -> None:
     """Runs one line at one rate, with the leader in the writer's region."""
     if await move_leader(cluster.nodes, network.writer_region) != network.writer_region:
         run.errors.append("the leader could not be moved to the writer's region")
-    if warms_up:  # opens connections, and returns to those of a node that was killed
-        await _Load(
-            network, Run(RENDEZVOUS, run.rate, WARM_UP_POSTS, run.wait_for), "warm-up"
-        ).run()
+    warm_up = Run(RENDEZVOUS, run.rate, WARM_UP_POSTS, run.wait_for)
+    await _Load(network, warm_up, f"before {run.line}").run()
+    run.errors += warm_up.errors
+    run.stale_after_grant += warm_up.stale_after_grant
     leader = cluster.process(cluster.nodes[0].name)
-    bytes_before = await network.store.stored_bytes()
+    empty_bytes = await _stored_bytes(network, "TRUNCATE")
     await _Load(network, run, run.line).run(leader.kill if run.line == KILLED else lambda: None)
-    run.stored_bytes = await network.store.stored_bytes() - bytes_before
+    # Under load, PostgreSQL adds pages in advance.
+    run.stored_bytes = await _stored_bytes(network, "VACUUM FULL") - empty_bytes
     if run.line == KILLED:
         await leader.wait_exit()
         await leader.start()
         await leader.wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
+
+
+async def _stored_bytes(network: SocialNetwork, command: str) -> int:
+    """Runs a command on the posts and the markers, and returns their size."""
+    primary = network.store.connect(network.writer_region)
+    try:
+        await primary.run(f"{command} posts, {MARKER_TABLE}")
+    except ProbeError as error:
+        raise GeoStoreError(f"the primary does not answer: {error}") from error
+    finally:
+        await primary.close()
+    return await network.store.stored_bytes()
 
 
 class _Load:

@@ -112,7 +112,9 @@ class Service:
         closes = [
             CloseSpec(work_id(self.name, one), self._rendezvous.region) for one in request_ids
         ]
-        closed = await self._rendezvous.close_branches(closes, await_registration=BACKGROUND_S)
+        closed = await self._rendezvous.close_branches(
+            closes, await_registration=BACKGROUND_S, may_delay=True
+        )
         for result in closed.results:
             if result.failure:
                 raise result.failure
