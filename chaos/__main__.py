@@ -5,27 +5,49 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import secrets
+import shlex
 import shutil
+import signal
 import sys
 import tempfile
+import time
+from collections.abc import Coroutine, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import Any, TypeVar
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from chaos import hostile, kill
+from chaos import check, harness, hostile, kill, scenario
 from chaos.attacks import ATTACKS
+from chaos.check import EXIT_CODES
+from chaos.faults import CLUSTER_FAULTS
+from rendezvous_raft.inputs import parse_duration
 
 LINE_EVERY = 20
 """Number of kills between two progress lines when stderr is not a terminal."""
-EXIT_CODES = {"pass": 0, "fail": 1, "invalid": 3}
+USAGE = 2
+DURATION_S_MAX = 7 * 86_400
+RUNS = harness.ROOT / "build" / "chaos"
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+VERDICTS = "Exit status: 0 if the run passed, 1 if it failed, 3 if it proves too little."
+ResultT = TypeVar("ResultT")
 
 
 def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     """Parses the command line."""
     parser = argparse.ArgumentParser(prog="python -m chaos", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
+    text = "cause faults under load, judge the answers and write a report"
+    _add_run_arguments(commands.add_parser("run", help=text, description=text, epilog=VERDICTS))
+    text = "show the scenarios and the faults"
+    commands.add_parser("list", help=text, description=text)
+    text = "judge the history of a run again, and write its report"
+    command = commands.add_parser("check", help=text, description=text, epilog=VERDICTS)
+    command.add_argument("directory", type=Path, metavar="DIR", help="the directory of the run")
     command = commands.add_parser(
         "kill",
         help="kill real nodes under load and check all writes and waits",
@@ -71,6 +93,27 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     return parser.parse_args(arguments)
 
 
+def _add_run_arguments(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "--scenario",
+        type=_scenario,
+        default="standard",
+        metavar="NAME|FILE",
+        help="a name that `list` shows, or a TOML file [standard]",
+    )
+    command.add_argument("--nodes", type=int, choices=(3, 5), default=3, help="cluster size [3]")
+    command.add_argument(
+        "--duration", type=_duration, default="10m", help="time in which faults begin [10m]"
+    )
+    command.add_argument("--seed", type=int, help="seed of the faults and the load [random]")
+    command.add_argument(
+        "--data-dir",
+        type=_new_directory,
+        metavar="DIR",
+        help="new directory for the history, the logs and the report [one in build/chaos]",
+    )
+
+
 def _add_common_arguments(command: argparse.ArgumentParser, seeded: str) -> None:
     command.add_argument("--seed", type=int, default=None, help=f"seed of the {seeded} [random]")
     command.add_argument(
@@ -92,11 +135,152 @@ def _attacks(text: str) -> tuple[str, ...]:
     return names
 
 
+def _scenario(text: str) -> tuple[str, scenario.Scenario]:
+    try:
+        return text, scenario.load(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _duration(text: str) -> float:
+    try:
+        seconds = parse_duration(text, unit="s")
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if not 0 < seconds <= DURATION_S_MAX:
+        raise argparse.ArgumentTypeError("must be more than 0 and at most 7 days")
+    return seconds
+
+
+def _new_directory(text: str) -> Path:
+    path = Path(text).resolve()
+    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+        raise argparse.ArgumentTypeError(f"{text} exists; name a new or empty directory")
+    return path
+
+
 def main() -> int:
-    """Runs the attack, prints the report and returns the exit status."""
+    """Runs the command and returns the exit status."""
     options = parse_arguments()
-    directory = options.data_dir or Path(tempfile.mkdtemp(prefix="rendezvous-chaos-"))
+    if options.command == "check":
+        return check.main(options.directory)
+    if options.command == "list":
+        print("\n".join(_listing()))
+        return 0
     seed = secrets.randbits(32) if options.seed is None else options.seed
+    try:
+        return _run(options, seed) if options.command == "run" else _attack(options, seed)
+    except OSError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return USAGE
+
+
+def _listing() -> Iterator[str]:
+    yield "Scenarios:"
+    for name in scenario.names():
+        yield f"  {name:20}{scenario.load(name).summary}"
+    groups = {"the cluster": CLUSTER_FAULTS} | {
+        f"the workload {name}": scenario.Scenario(workloads=(name,)).new_workloads()[0].faults
+        for name in scenario.load("standard").workloads
+    }
+    for title, faults in groups.items():
+        if faults:
+            yield f"\nFaults of {title}:"
+            yield from (f"  {fault.name:20}{fault.summary}" for fault in faults)
+
+
+def _run(options: argparse.Namespace, seed: int) -> int:
+    name, chosen = options.scenario
+    directory = options.data_dir or RUNS / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    plan = harness.Plan(
+        name=name,
+        scenario=chosen,
+        seed=seed,
+        directory=directory,
+        nodes=options.nodes,
+        duration_s=options.duration,
+        repeat_with=f"python -m chaos run --scenario {shlex.quote(name)} --nodes {options.nodes} "
+        f"--duration {options.duration:g}s --seed {seed}",
+    )
+    started_s = time.monotonic()
+
+    def progress(text: str) -> None:
+        with suppress(OSError):  # the terminal is gone, and SIGHUP ends the run
+            print(f"{time.monotonic() - started_s:6.1f} s  {text}", file=sys.stderr, flush=True)
+
+    progress(f"starting {plan.nodes} nodes in {directory}, seed {seed}")
+    status = None
+    try:
+        _until_signalled(harness.Run(plan, chosen.new_workloads(), progress).run())
+        status = check.main(directory)
+    except Signalled as signalled:
+        check.main(directory)
+        return signalled.status
+    finally:
+        if status != EXIT_CODES["fail"]:  # the nodes' files are large, and only explain a failure
+            for state in directory.glob("n*/state*"):
+                shutil.rmtree(state)
+    return status
+
+
+class Signalled(Exception):
+    """A signal has ended the run."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(number)
+        self.status = 128 + number
+
+
+def _until_signalled(work: Coroutine[object, object, ResultT]) -> ResultT:
+    """Runs a coroutine. The first signal cancels it, and further ones let it clean up.
+
+    Raises:
+        Signalled: a signal arrived.
+    """
+    received: list[int] = []
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        task = loop.create_task(work)
+
+        def cancel(number: int) -> None:
+            if not received:
+                task.cancel()
+            received.append(number)
+
+        for number in SIGNALS:
+            loop.add_signal_handler(number, cancel, number)
+        with suppress(asyncio.CancelledError):
+            loop.run_until_complete(task)
+    if not received:
+        return task.result()
+    for number in SIGNALS:  # the caller still has files to delete
+        signal.signal(number, signal.SIG_IGN)
+    raise Signalled(received[0])
+
+
+def _attack(options: argparse.Namespace, seed: int) -> int:
+    directory = options.data_dir or Path(tempfile.mkdtemp(prefix="rendezvous-chaos-"))
+    try:
+        verdict, lines, values = _attack_in(directory, options, seed)
+    except Signalled as signalled:
+        if options.data_dir is None:
+            shutil.rmtree(directory)
+        return signalled.status
+    for line in lines:
+        print(line)
+    if options.json is not None:
+        options.json.write_text(json.dumps(values, indent=2) + "\n", encoding="utf-8")
+    if options.data_dir is None and verdict == "pass":
+        shutil.rmtree(directory)
+    else:
+        print(f"The files and logs of the nodes are in {directory}")
+    return EXIT_CODES[verdict]
+
+
+def _attack_in(
+    directory: Path, options: argparse.Namespace, seed: int
+) -> tuple[str, Iterable[str], dict[str, Any]]:
+    """Runs `kill` or `hostile`. Returns the verdict, and the report as lines and as values."""
     if options.command == "kill":
         killed = _kill(
             kill.KillPlan(
@@ -108,23 +292,12 @@ def main() -> int:
                 rate=options.rate,
             )
         )
-        verdict, lines, values = killed.verdict(), kill.summary(killed), kill.as_values(killed)
-    else:
-        plan = hostile.HostilePlan(
-            seed=seed, data_dir=directory, minutes=options.minutes, attacks=options.only
-        )
-        attacked = asyncio.run(hostile.run(plan, lambda text: print(text, flush=True)))
-        verdict, lines = attacked.verdict(), hostile.summary(attacked)
-        values = hostile.as_values(attacked)
-    for line in lines:
-        print(line)
-    if options.json is not None:
-        options.json.write_text(json.dumps(values, indent=2) + "\n", encoding="utf-8")
-    if options.data_dir is None and verdict == "pass":
-        shutil.rmtree(directory)
-    else:
-        print(f"The files and logs of the nodes are in {directory}")
-    return EXIT_CODES[verdict]
+        return killed.verdict(), kill.summary(killed), kill.as_values(killed)
+    plan = hostile.HostilePlan(
+        seed=seed, data_dir=directory, minutes=options.minutes, attacks=options.only
+    )
+    attacked = _until_signalled(hostile.run(plan, lambda text: print(text, flush=True)))
+    return attacked.verdict(), hostile.summary(attacked), hostile.as_values(attacked)
 
 
 def _kill(plan: kill.KillPlan) -> kill.KillResult:
@@ -146,7 +319,7 @@ def _kill(plan: kill.KillPlan) -> kill.KillResult:
             if not console.is_terminal and "killed" in text and done % LINE_EVERY == 0:
                 console.print(f"{done} of {plan.kills + plan.all_kills}: {text}")
 
-        return asyncio.run(kill.run(plan, progress))
+        return _until_signalled(kill.run(plan, progress))
 
 
 if __name__ == "__main__":

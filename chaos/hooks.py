@@ -1,7 +1,7 @@
 """Runs a node whose disk and clock the harness can break: `python -m chaos.hooks ARGUMENT...`.
 
-The arguments are those of `rendezvous`. The switches are in a file beside the node's settings, which
-both processes map into memory. A switch therefore acts at once, and stays set across a restart.
+The arguments are those of `rendezvous`. The switches are in a file beside the node's settings.
+Both processes map it into memory, so a switch acts at once, and stays set across a restart.
 """
 
 from __future__ import annotations

@@ -121,7 +121,7 @@ async def run(
     """Runs the scenario `kill` with the plan's numbers of kills, and returns the result.
 
     Calls `progress` with a short text after each kill and each further step. `command` returns the
-    command of a node; tests replace it. No proxy is in the way, so that the times are the product's.
+    command of a node; tests replace it. There are no proxies, which would add to the times.
     """
     singles = itertools.islice(itertools.cycle(("kill-leader", "kill-follower")), plan.kills)
     changes = {"faults": (*singles, *["kill-all"] * plan.all_kills), "repeat": False}

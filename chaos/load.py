@@ -17,7 +17,7 @@ from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.types import Status
 
-SERVICE = "post-storage"
+SERVICE = "orders"
 KEEPER = "archive"
 """Service of the branch that stays open in the requests of a `Reader`."""
 REGIONS = ("eu", "us")
@@ -295,13 +295,16 @@ class Reader:
             return
         except RendezvousError as error:
             self._ledger.error(error.code)
+        # Not the context's own revision: a context that lags would excuse a wrong answer.
+        branches = (self._ledger.branches[one] for one in self._ledger.by_request[request_id])
+        revision = max(branch.registration.revision for branch in branches)
         self._answers.judge(
             Answer(
                 request_id=request_id,
                 nodes=route.nodes,
                 service=service,
                 region=region,
-                min_revision=None if context is None else context.min_revision,
+                min_revision=None if context is None else revision,
                 called_s=called_s,
                 ended_s=time.monotonic(),
                 deadline_s=None if timeout_s is None else called_s + timeout_s,
