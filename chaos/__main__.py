@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import logging
 import os
 import secrets
 import shlex
@@ -167,6 +168,8 @@ def main() -> int:
     if options.command == "list":
         print("\n".join(_listing()))
         return 0
+    # The load closes its branches itself, and the SDK would warn of that in each client.
+    logging.getLogger("rendezvous_raft.client.mistakes").setLevel(logging.ERROR)
     seed = secrets.randbits(32) if options.seed is None else options.seed
     try:
         return _run(options, seed) if options.command == "run" else _attack(options, seed)

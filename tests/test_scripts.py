@@ -45,7 +45,7 @@ def run(checkout: Path, *command: str, **variables: str) -> subprocess.Completed
     )
 
 
-@pytest.mark.parametrize("script", ["demo", "test", "simulate", "build_layer"])
+@pytest.mark.parametrize("script", ["demo", "test", "simulate", "chaos", "build_layer"])
 def test_help_installs_nothing(checkout: Path, script: str) -> None:
     done = run(checkout, "bash", f"scripts/{script}", "--help")
     assert (done.returncode, done.stderr) == (0, "")

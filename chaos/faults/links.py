@@ -51,11 +51,11 @@ def _held(links: Collection[DelayLink]) -> int:
     return sum(link.statistics().bytes_held for link in links)
 
 
-async def _hold(turn: Turn, links: Collection[DelayLink], bytes_min: float = 1) -> int:
-    """Waits for the time of the fault. Returns how many bytes the links held at its beginning."""
+async def _hold(turn: Turn, links: Collection[DelayLink]) -> int:
+    """Waits for the time of the fault. Returns how many bytes the links held back."""
 
     async def held() -> int:
-        return count if (count := _held(links)) >= bytes_min else 0
+        return _held(links)
 
     count = await evidence(held, "the links held nothing back")
     await asyncio.sleep(turn.hold_s)
@@ -149,11 +149,17 @@ async def _slow(turn: Turn) -> str:
 async def _narrow(turn: Turn) -> str:
     links = turn.stage.nodes.cluster.links.values()
     rate = turn.rng.randint(*BYTES_PER_S)
+
+    async def backlog() -> int:
+        longest = max(0 if link.is_cut else _held([link]) for link in links)
+        return longest if longest >= rate * BACKLOG_S else 0
+
     turn.begin(f"{rate} bytes/s between all nodes")
     for link in links:
         link.bytes_per_s = rate
     try:
-        return f"{await _hold(turn, links, rate * BACKLOG_S)} bytes queued in the links"
+        await asyncio.sleep(turn.hold_s)
+        return f"{await evidence(backlog, 'no link had a queue')} bytes queued in one link"
     finally:
         for link in links:
             link.bytes_per_s = 0.0
