@@ -166,10 +166,15 @@ def main() -> int:
     if options.command == "check":
         return check.main(options.directory)
     if options.command == "list":
-        print("\n".join(_listing()))
+        try:
+            print("\n".join(_listing()))
+        except ValueError as error:
+            print(f"error: {error}", file=sys.stderr)
+            return USAGE
         return 0
     # The load closes its branches itself, and the SDK would warn of that in each client.
     logging.getLogger("rendezvous_raft.client.mistakes").setLevel(logging.ERROR)
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # it logs each connection that breaks
     seed = secrets.randbits(32) if options.seed is None else options.seed
     try:
         return _run(options, seed) if options.command == "run" else _attack(options, seed)

@@ -84,6 +84,8 @@ def load(name: str) -> Scenario:
     except OSError as error:
         known = ", ".join(names())
         raise ValueError(f"cannot read {name}: {error.strerror}; the names are {known}") from None
+    except ImportError as error:
+        raise ValueError(f"{name} needs {error.name}, which scripts/chaos installs") from None
     except ValidationError as error:
         problems = (f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
         raise ValueError(f"{path}: {'; '.join(problems)}") from None

@@ -100,6 +100,21 @@ async def test_nothing_arrives_before_its_delay_in_either_direction() -> None:
         writer.close()
 
 
+async def test_a_narrow_link_takes_its_time_until_the_limit_is_lifted() -> None:
+    payload = bytes(range(256)) * 4_000
+    async with link_to_target(0.0) as (link, target):
+        link.bytes_per_s = 10_000
+        _, writer = await connect(link)
+        sent_at = clock()
+        writer.write(payload)
+        far_reader, _ = await target.accepted.get()
+        first = await far_reader.readexactly(1_200)
+        assert clock() - sent_at >= 0.1 - 6 * TICK_S
+        link.bytes_per_s = 0  # or the rest would take 100 s
+        assert first + await far_reader.readexactly(len(payload) - 1_200) == payload
+        writer.close()
+
+
 async def test_jitter_keeps_the_order_of_bytes() -> None:
     payload = bytes(range(256)) * 200
     async with link_to_target(0.0, jitter_s=0.02) as (link, target):
