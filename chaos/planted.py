@@ -1,0 +1,218 @@
+"""Plants bugs in a copy of the product, and shows which of them a short chaos run finds.
+
+Each run has the workload and the faults under which its bug can show. A bug counts as found only if
+a checker reports a violation that the bug explains. A run that merely crashes has found nothing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGE = "rendezvous_raft"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bug:
+    """A change to one file of the package, and the run that should find it."""
+
+    summary: str
+    file: str
+    right: str
+    wrong: str
+    shows_as: tuple[str, ...]
+    """The kinds of violations that it causes."""
+    workload: str
+    faults: tuple[str, ...]
+    hold_s: tuple[float, float] = (2, 4)
+    seconds: int = 20
+
+    def patched(self) -> str:
+        """Returns the file with the bug. Raises `ValueError` if the bug does not fit the file."""
+        source = (ROOT / PACKAGE / self.file).read_text("utf-8")
+        if source.count(self.right) != 1:
+            raise ValueError(f"{self.file} must contain this exactly once: {self.right}")
+        return source.replace(self.right, self.wrong)
+
+
+BUGS = {
+    "node-reads-locally": Bug(
+        summary="a linearizable read does not ask the leader",
+        file="node/admission.py",
+        right="await replicator.read_barrier(deadline_s=deadline_s)",
+        wrong="pass",
+        shows_as=("false release", "stale answer", "lost"),
+        workload="api",
+        faults=("slow-links", "isolate-region"),
+    ),
+    "node-commits-alone": Bug(
+        summary="the leader commits with one node less than a majority",
+        file="replication/raft/rules/raft.py",
+        right="index = min(own, matches[len(matches) - self.quorum])",
+        wrong="index = min(own, matches[-max(1, self.quorum - 1)])",
+        shows_as=("lost", "reopened", "duplicated"),
+        workload="api",
+        faults=("isolate-leader",),
+    ),
+    "node-reopens": Bug(
+        summary="a repeated registration replaces a branch that is closed",
+        file="core/branch_validation.py",
+        right="            continue\n        if branch_id in state.expired_branches:",
+        wrong="            if existing.open_mask:\n                continue\n"
+        "        if branch_id in state.expired_branches:",
+        shows_as=("reopened",),
+        workload="api",
+        faults=("reset-clients",),
+    ),
+    "sdk-forgets-doubt": Bug(
+        summary='a write fails with "nothing was changed" after an attempt without an answer',
+        file="client/_policy.py",
+        right="if indefinite is None or not error.definite:",
+        wrong="if indefinite is None or error.retryable:",
+        shows_as=("false failure",),
+        workload="api",
+        faults=("kill-all", "slow-links"),
+        hold_s=(11, 12),
+    ),
+    "sdk-keeps-revision": Bug(
+        summary="a context keeps its first revision",
+        file="context/session.py",
+        right="if revision > progress.min_revision:",
+        wrong="if not progress.min_revision:",
+        shows_as=("false release", "lost"),
+        workload="api",
+        faults=("slow-links", "isolate-region"),
+    ),
+    "shim-names-branch-late": Bug(
+        summary="the context names a write only when its registration is sent",
+        file="shims/registrar.py",
+        right="        session.begin_write(self.branch_id)\n",
+        wrong="",
+        shows_as=("stale read",),
+        workload="social",
+        faults=("slow-links", "kill-leader"),
+    ),
+    "shim-marks-first": Bug(
+        summary="the marker commits before the data",
+        file="shims/sql.py",
+        right="                owner = await transaction.begin()\n",
+        wrong="                owner = await transaction.begin()\n"
+        "                if tracked_id:\n"
+        "                    await transaction.add_marker(tracked_id)\n"
+        "                    await owner.commit()\n"
+        "                    owner = await transaction.begin()\n",
+        shows_as=("stale read",),
+        workload="social",
+        faults=("block-writes",),
+    ),
+    "monitor-gives-up": Bug(
+        summary="a branch counts as visible after two seconds of probes",
+        file="monitor/prober.py",
+        right="            if branch_id in visible:\n",
+        wrong="            first = vars(self).setdefault('first', {}).setdefault(branch_id, now)\n"
+        "            if branch_id in visible or now - first > 2:\n",
+        shows_as=("stale read",),
+        workload="social",
+        faults=("pause-replication",),
+        hold_s=(4, 6),
+    ),
+    "monitor-skips-list": Bug(
+        summary="a monitor ignores the branches that are older than its subscription",
+        file="monitor/monitor.py",
+        right="        if not self._pending.add(delivery, since=since):\n",
+        wrong="        if not live or not self._pending.add(delivery, since=since):\n",
+        shows_as=("stuck wait",),
+        workload="social",
+        faults=("kill-monitor",),
+    ),
+    "monitor-drops-closes": Bug(
+        summary="a monitor does not repeat the closes of a call that failed",
+        file="monitor/closer.py",
+        right="        self._queue.extendleft(reversed(batch))\n",
+        wrong="",
+        shows_as=("stuck wait",),
+        workload="social",
+        faults=("kill-all",),
+        hold_s=(6, 7),
+    ),
+}
+
+
+def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict[str, int]]:
+    """Runs the harness on a copy of the source. Returns the verdict and the violations."""
+    source = directory / "source"
+    for package in (PACKAGE, "chaos"):
+        shutil.copytree(ROOT / package, source / package)
+    if plant:
+        (source / PACKAGE / bug.file).write_text(bug.patched(), "utf-8")
+    settings = {"workloads": [bug.workload], "faults": bug.faults, "hold_s": bug.hold_s}
+    scenario = directory / "scenario.toml"
+    scenario.write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in settings.items()), "utf-8")
+    command = [sys.executable, "-m", "chaos", "run", f"--scenario={scenario}", f"--seed={seed}"]
+    command += [f"--duration={bug.seconds}s", f"--data-dir={directory / 'run'}"]
+    environment = os.environ | {"PYTHONPATH": str(source)}
+    with (
+        (directory / "output.txt").open("wb") as output,
+        subprocess.Popen(command, cwd=source, env=environment, stdout=output, stderr=output) as one,
+    ):
+        try:
+            one.wait()
+        finally:
+            one.terminate()  # after Ctrl-C, the run still has to clean up
+            one.wait()
+    report = directory / "run" / "report.json"
+    if not report.exists():
+        return "no report", {}
+    judged = json.loads(report.read_text("utf-8"))
+    return judged["verdict"], judged["violations"]
+
+
+def main() -> int:
+    """Runs the harness against each bug, prints a table and returns the exit status."""
+    parser = argparse.ArgumentParser(
+        prog="python -m chaos.planted",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        epilog="Exit status: 0 if every run had the expected result, 1 if not.\n\nBugs:\n"
+        + "\n".join(f"  {name:24}{bug.summary}" for name, bug in BUGS.items()),
+    )
+    parser.add_argument("bugs", nargs="*", metavar="BUG", help="the bugs to plant [all]")
+    parser.add_argument("--seed", type=int, default=1, help="seed of each run [1]")
+    parser.add_argument(
+        "--control", action="store_true", help="make the same runs without bugs; each must pass"
+    )
+    options = parser.parse_args()
+    names = list(dict.fromkeys(options.bugs or BUGS))
+    if unknown := [name for name in names if name not in BUGS]:
+        parser.error(f"no such bug: {', '.join(unknown)}; --help lists them")
+    directory = Path(tempfile.mkdtemp(prefix="rendezvous-planted-"))
+    good, bad = ("passed", "FAILED") if options.control else ("found", "MISSED")
+    print(f"The runs and their reports are in {directory}")
+    print(f"{'bug':24}{'result':8}{'seconds':9}{'verdict':11}violations", flush=True)
+    expected = 0
+    for name in names:
+        bug, started_s = BUGS[name], time.monotonic()
+        verdict, violations = run(bug, directory / name, options.seed, plant=not options.control)
+        is_good = verdict == "pass" if options.control else any(map(violations.get, bug.shows_as))
+        expected += is_good
+        seen = ", ".join(f"{count} x {kind}" for kind, count in violations.items())
+        seconds = time.monotonic() - started_s
+        print(f"{name:24}{good if is_good else bad:8}{seconds:<9.0f}{verdict:11}{seen}", flush=True)
+    print(f"{expected} of {len(names)} {good}")
+    return 0 if expected == len(names) else 1
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)
