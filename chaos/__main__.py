@@ -217,18 +217,22 @@ def _run(options: argparse.Namespace, seed: int) -> int:
             print(f"{time.monotonic() - started_s:6.1f} s  {text}", file=sys.stderr, flush=True)
 
     progress(f"starting {plan.nodes} nodes in {directory}, seed {seed}")
-    status = None
+    run, signal_status = harness.Run(plan, chosen.new_workloads(), progress), 0
     try:
-        _until_signalled(harness.Run(plan, chosen.new_workloads(), progress).run())
-        status = check.main(directory)
+        _until_signalled(run.run())
     except Signalled as signalled:
-        check.main(directory)
-        return signalled.status
+        signal_status = signalled.status
+    status = EXIT_CODES["invalid"]
+    try:
+        if run.started:
+            status = check.main(directory)
+        else:
+            print(f"invalid: the run did not start: {run.aborted}\nlogs: {directory}")
     finally:
         if status != EXIT_CODES["fail"]:  # the nodes' files are large, and only explain a failure
             for state in directory.glob("n*/state*"):
                 shutil.rmtree(state)
-    return status
+    return signal_status or status
 
 
 class Signalled(Exception):

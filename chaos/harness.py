@@ -65,6 +65,8 @@ class Run:
     progress: Callable[[str], None]
     stage: Stage | None = None
     """None: the cluster did not start."""
+    started: bool = False
+    """Whether the load began."""
     proved: list[str] = field(default_factory=list)
     """The kind of each fault that took effect."""
     checked_while_running: int = 0
@@ -130,6 +132,7 @@ class Run:
                 command=plan.repeat_with,
             )
         )
+        self.started = True
         return stage
 
     async def _attack(self, stage: Stage) -> None:
