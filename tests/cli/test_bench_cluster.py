@@ -129,3 +129,25 @@ def test_a_missing_program_is_named_first(invoke: Invoke, tmp_path: Path) -> Non
     outcome = invoke(line, env={"PATH": str(tmp_path)})
     assert outcome.exit_code == ExitCode.FAILED
     assert "install the package etcd-server" in outcome.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_social(bench):
+    if not (shutil.which("rabbitmq-server") or Path("/usr/lib/rabbitmq/bin").exists()):
+        pytest.skip("rabbitmq-server is not installed")
+    answer = bench("social --rate 10 --duration 1s --lag-median-ms 500 --wait-for all")
+    baseline, *guarded = answer["rows"]
+    assert baseline["stale"] > 0
+    assert [(row["line"], row["stale"]) for row in guarded] == [
+        ("rendezvous", 0),
+        ("node killed", 0),
+    ]
+    assert guarded[0]["prevented"] > 0
+    assert all(row["bytes_with"] >= row["bytes_without"] > 0 for row in answer["storage_per_post"])
+    assert all(row["p90_ms"] > 0 for row in answer["cost_of_each_call"])
+
+
+@pytest.mark.parametrize("options", ["--rate 1 --duration 0.1s", "--rate 2000 --duration 1h"])
+def test_social_refuses_too_few_or_too_many_requests(invoke, options):
+    assert "must be 1 to 1000000 requests" in invoke(f"bench social {options}").output

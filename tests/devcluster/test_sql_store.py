@@ -8,7 +8,8 @@ from typing import Any, TextIO
 
 import pytest
 
-from rendezvous_raft.devcluster.stores.sql import MysqlStore
+from rendezvous_raft.devcluster.stores.geo import GeoStoreError
+from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore, find_postgres
 
 pytestmark = pytest.mark.slow
 
@@ -61,3 +62,26 @@ async def test_a_start_that_is_cancelled_early_leaves_no_process(
     assert starting.cancelled()
     with outputs[0] as output:
         assert await asyncio.to_thread(output.read) == ""
+
+
+@pytest.mark.timeout(300)
+async def test_a_failover_loses_only_what_the_standby_has_not_received(tmp_path):
+    try:
+        find_postgres("postgres")
+    except GeoStoreError as error:
+        pytest.skip(str(error))
+    async with PostgresStore(tmp_path, one_way_s=0) as store:
+        await store.write("shown", b"1", None)
+        await store.wait_visible("us", "shown")
+        store.link.cut()
+        await store.write("lost", b"2", None)
+        await store.fail_over()
+        promoted = store.connect("us")
+        await promoted.run(store.write_post, "promoted", b"3")
+        await promoted.close()
+        await store.fail_back()
+        await store.write("last", b"4", None)
+        await store.wait_visible("us", "last")
+        for region in store.regions:
+            found = [await store.read(region, key) for key in ("shown", "lost", "promoted", "last")]
+            assert found == [b"1", None, b"3", b"4"]

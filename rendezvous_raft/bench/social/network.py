@@ -110,24 +110,20 @@ class SocialNetwork:
         post = Post(
             post_id=post_id, author=number % USERS, text=TEXT, wait_s=wait_s, wait_for=wait_for
         )
-        return await self._call("POST", COMPOSE, "/posts", asdict(post))
+        return await self._call("POST", "/posts", asdict(post))
 
     async def unfinished(self, request_id: str) -> list[str]:
         """See `ComposePost.unfinished`."""
         path = f"/requests/{request_id}/unfinished"
-        return list(json.loads(await self._call("GET", COMPOSE, path)))
+        return list(json.loads(await self._call("GET", path)))
 
-    async def timeline(self, user: int) -> list[str]:
-        """Returns the ids of the posts in the home timeline of a user."""
-        return list(json.loads(await self._call("GET", TIMELINE, f"/timelines/{user}")))
-
-    async def _call(self, method: str, service: str, path: str, body: object = None) -> str:
-        url = f"http://{self.processes[service].http_address}{path}"
+    async def _call(self, method: str, path: str, body: object = None) -> str:
+        url = f"http://{self.processes[COMPOSE].http_address}{path}"
         try:
             async with self._http.request(method, url, json=body) as response:
                 return await response.text()
         except aiohttp.ClientError as error:
-            raise OSError(f"{service}: {error}") from error
+            raise OSError(f"{COMPOSE}: {error}") from error
 
     def _plan_services(self) -> None:
         writer, reader = self.writer_region, self.reader_region

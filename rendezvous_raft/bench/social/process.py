@@ -83,12 +83,7 @@ async def _home_timeline(at: Settings, client: AsyncClient, trace: Trace) -> lis
     service = services.WriteHomeTimeline(client, trace, standby=standby, timelines=timelines)
     channel = await (await aio_pika.connect(at.rabbitmq)).channel()
     await (await channel.get_queue(TIMELINE)).consume(service.receive)
-
-    async def timeline(request: web.Request) -> web.Response:
-        posts = await timelines.zrange(f"timeline:{request.match_info['user']}", 0, -1)
-        return web.json_response([post_id.decode() for post_id in posts])
-
-    return [web.get("/timelines/{user}", timeline)]
+    return []
 
 
 async def _pool(url: str) -> asyncpg.Pool:
