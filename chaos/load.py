@@ -24,6 +24,8 @@ REGIONS = ("eu", "us")
 BRANCHES_PER_REQUEST = 20
 REPEATED_SHARE = 0.05
 """Share of the acknowledged operations that are sent a second time."""
+REGISTERED_AGAIN_SHARE = 0.3
+"""Share of the acknowledged closes after which the branch is registered again."""
 CALL_TIMEOUT_S = 10.0
 """Timeout of each call. It is longer than any failover, so that few outcomes stay unknown."""
 WAIT_TIMEOUT_S = 30.0
@@ -151,7 +153,7 @@ class Writer:
         await self._pause()
         if closed and self._rng.random() < REPEATED_SHARE:
             await self._client.close_again(branch_id, region)
-        if closed and self._rng.random() < REPEATED_SHARE:
+        if closed and self._rng.random() < REGISTERED_AGAIN_SHARE:
             await self._client.register_again(branch_id)  # must not open the branch again
 
     async def _pause(self) -> None:

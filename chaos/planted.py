@@ -2,6 +2,7 @@
 
 Each run has the workload and the faults under which its bug can show. A bug counts as found only if
 a checker reports a violation that the bug explains. A run that merely crashes has found nothing.
+A run ends as soon as it has found its bug.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from chaos import history, verdict
+
+LOOK_EVERY_S = 2.0
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = "rendezvous_raft"
 
@@ -34,7 +38,8 @@ class Bug:
     workload: str
     faults: tuple[str, ...]
     hold_s: tuple[float, float] = (2, 4)
-    seconds: int = 20
+    seconds: int = 40
+    """Longest duration of the load. Bugs that only the final reads show have a shorter one."""
 
     def patched(self) -> str:
         """Returns the file with the bug. Raises `ValueError` if the bug does not fit the file."""
@@ -42,6 +47,15 @@ class Bug:
         if source.count(self.right) != 1:
             raise ValueError(f"{self.file} must contain this exactly once: {self.right}")
         return source.replace(self.right, self.wrong)
+
+    def scenario(self) -> str:
+        """Returns the scenario of its run, as TOML."""
+        settings = {"workloads": [self.workload], "faults": self.faults, "hold_s": self.hold_s}
+        return "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+
+    def explains(self, violations: dict[str, int]) -> bool:
+        """Returns whether one of these violations comes from the bug."""
+        return any(kind in violations for kind in self.shows_as)
 
 
 BUGS = {
@@ -82,6 +96,7 @@ BUGS = {
         workload="api",
         faults=("kill-all", "slow-links"),
         hold_s=(11, 12),
+        seconds=20,
     ),
     "sdk-keeps-revision": Bug(
         summary="a context keeps its first revision",
@@ -133,6 +148,7 @@ BUGS = {
         shows_as=("stuck wait",),
         workload="social",
         faults=("kill-monitor",),
+        seconds=20,
     ),
     "monitor-drops-closes": Bug(
         summary="a monitor does not repeat the closes of a call that failed",
@@ -143,6 +159,7 @@ BUGS = {
         workload="social",
         faults=("kill-all",),
         hold_s=(6, 7),
+        seconds=20,
     ),
 }
 
@@ -154,9 +171,8 @@ def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict
         shutil.copytree(ROOT / package, source / package)
     if plant:
         (source / PACKAGE / bug.file).write_text(bug.patched(), "utf-8")
-    settings = {"workloads": [bug.workload], "faults": bug.faults, "hold_s": bug.hold_s}
     scenario = directory / "scenario.toml"
-    scenario.write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in settings.items()), "utf-8")
+    scenario.write_text(bug.scenario(), "utf-8")
     command = [sys.executable, "-m", "chaos", "run", f"--scenario={scenario}", f"--seed={seed}"]
     command += [f"--duration={bug.seconds}s", f"--data-dir={directory / 'run'}"]
     environment = os.environ | {"PYTHONPATH": str(source)}
@@ -165,15 +181,24 @@ def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict
         subprocess.Popen(command, cwd=source, env=environment, stdout=output, stderr=output) as one,
     ):
         try:
-            one.wait()
+            while one.poll() is None and not _has_shown(bug, directory / "run"):
+                time.sleep(LOOK_EVERY_S)
         finally:
-            one.terminate()  # after Ctrl-C, the run still has to clean up
+            one.terminate()  # the run cleans up and writes its report
             one.wait()
     report = directory / "run" / "report.json"
     if not report.exists():
         return "no report", {}
     judged = json.loads(report.read_text("utf-8"))
     return judged["verdict"], judged["violations"]
+
+
+def _has_shown(bug: Bug, directory: Path) -> bool:
+    try:
+        events, _ = history.read(directory)
+    except FileNotFoundError:
+        return False
+    return bug.explains(verdict.judge(events).violations)
 
 
 def main() -> int:
@@ -201,12 +226,12 @@ def main() -> int:
     expected = 0
     for name in names:
         bug, started_s = BUGS[name], time.monotonic()
-        verdict, violations = run(bug, directory / name, options.seed, plant=not options.control)
-        is_good = verdict == "pass" if options.control else any(map(violations.get, bug.shows_as))
+        ended, violations = run(bug, directory / name, options.seed, plant=not options.control)
+        is_good = ended == "pass" if options.control else bug.explains(violations)
         expected += is_good
         seen = ", ".join(f"{count} x {kind}" for kind, count in violations.items())
         seconds = time.monotonic() - started_s
-        print(f"{name:24}{good if is_good else bad:8}{seconds:<9.0f}{verdict:11}{seen}", flush=True)
+        print(f"{name:24}{good if is_good else bad:8}{seconds:<9.0f}{ended:11}{seen}", flush=True)
     print(f"{expected} of {len(names)} {good}")
     return 0 if expected == len(names) else 1
 

@@ -16,8 +16,9 @@ TICKS_MAX = 15
 STYLE = """
 body { font: 15px/1.45 system-ui, sans-serif; color: #1c2430; background: #fff;
        max-width: 1100px; margin: 2em auto; padding: 0 1em; overflow-wrap: anywhere }
+h1 { font-size: 1.5em }
 h1.pass { color: #17703a } h1.fail, tr.bad { color: #b3261e } h1.invalid { color: #8a5a00 }
-h3 { margin: 1em 0 0 } p { margin: .3em 0 }
+h3 { margin: 1em 0 0 } p { margin: .3em 0; white-space: pre-wrap }
 table { border-collapse: collapse; width: 100%; overflow-wrap: break-word }
 th, td { text-align: left; vertical-align: top; padding: .2em 1em .2em 0;
          border-bottom: 1px solid #dde1e6 }
@@ -32,16 +33,20 @@ svg { display: block; width: 100% } svg text { font-size: 11px; fill: #4a5562 }
 def reason(judged: Judgement) -> str:
     """Returns the reason for the verdict."""
     cases = sum(check.judged for check in judged.checks)
-    return "; ".join(judged.reasons) or f"no violation in {cases} cases"
+    first_lines = (text.partition("\n")[0] for text in judged.reasons)
+    return "; ".join(first_lines) or f"no violation in {cases} cases"
 
 
 def facts(judged: Judgement) -> Iterator[str]:
     """Yields sentences about the run and its faults."""
     run, proved = judged.run, [fault.kind for fault in judged.faults if fault.proof]
+    yield from (text for text in judged.reasons if "\n" in text)  # such as the end of a log
+    if not run.workloads:
+        return
     yield f"scenario {run.scenario}, seed {run.seed}, {run.nodes} nodes, {judged.seconds:.0f} s"
     yield f"repeat with: {run.command}"
     void = [fault.kind for fault in judged.faults if not fault.proof]
-    yield f"faults: {len(proved)} of {len(set(proved))} kinds took effect, {len(void)} void" + (
+    yield f"{len(proved)} faults of {len(set(proved))} kinds took effect, {len(void)} void" + (
         f" ({', '.join(sorted(set(void)))})" if void else ""
     )
     if judged.errors:
@@ -124,7 +129,8 @@ def _draw_timeline(body: Element, judged: Judgement, series: Sequence[Series]) -
         body,
         "p",
         "Orange: a fault. Hollow: a void fault. Red: a violation, or a window of more than "
-        f"{OUTAGE_S:g} s in which no call succeeded. Blue: throughput and median. Purple: p99.",
+        f"{OUTAGE_S:g} s in which calls were made and none succeeded. "
+        "Blue: throughput and median. Purple: p99.",
     )
     seconds = max(1.0, judged.seconds, *judged.violated_s)
     rows = sorted({fault.kind for fault in judged.faults})

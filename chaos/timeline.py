@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from chaos import history
 from chaos.history import Event, Outcome
 
 OUTAGE_S = 1.0
-"""A longer time in which no call of one kind succeeds is a window without service."""
+"""A longer time with calls of one kind, none of which succeeds, is a window without service."""
 STEPS_MAX = 600
 
 
@@ -38,13 +38,19 @@ class Series:
     """Start and end of each window without service."""
 
 
+class _Call(NamedTuple):
+    ended_s: float
+    called_s: float
+    succeeded: bool
+
+
 def measure(events: Sequence[Event], start_s: float, seconds: float) -> list[Series]:
     """Returns a series for each kind of call that was made in `seconds` from `start_s`."""
-    calls: dict[str, list[tuple[float, float | None]]] = {}
+    calls: dict[str, list[_Call]] = {}
     for name, called_s, ended_s, succeeded in _calls(events):
         if 0 <= ended_s - start_s < seconds:
-            took_s = ended_s - called_s if succeeded else None
-            calls.setdefault(name, []).append((ended_s - start_s, took_s))
+            call = _Call(ended_s - start_s, max(0.0, called_s - start_s), succeeded)
+            calls.setdefault(name, []).append(call)
     return [_series(name, calls[name], seconds) for name in sorted(calls)]
 
 
@@ -82,22 +88,31 @@ def _calls(events: Sequence[Event]) -> Iterator[tuple[str, float, float, bool]]:
                 pass
 
 
-def _series(name: str, calls: list[tuple[float, float | None]], seconds: float) -> Series:
-    served = sorted((at_s, took_s) for at_s, took_s in calls if took_s is not None)
+def _series(name: str, calls: list[_Call], seconds: float) -> Series:
     count = min(math.ceil(seconds), STEPS_MAX)
     step_s = seconds / count
     latencies: list[list[float]] = [[] for _ in range(count)]
-    for at_s, took_s in served:
-        latencies[min(int(at_s / step_s), count - 1)].append(took_s)
-    # The load ends before the run is healed, so only a call that failed extends the last window.
-    times = [0.0, *(at_s for at_s, _ in served), max(at_s for at_s, _ in calls)]
+    for ended_s, called_s, succeeded in calls:
+        if succeeded:
+            latencies[min(int(ended_s / step_s), count - 1)].append(ended_s - called_s)
     return Series(
         name,
         len(calls),
-        _step(0.0, seconds, [took_s for _, took_s in served]),
+        _step(0.0, seconds, [took_s for step in latencies for took_s in step]),
         [_step(n * step_s, (n + 1) * step_s, took) for n, took in enumerate(latencies)],
-        [(a, b) for a, b in itertools.pairwise(times) if b - a > OUTAGE_S],
+        sorted(span for span in _unserved(calls) if span[1] - span[0] > OUTAGE_S),
     )
+
+
+def _unserved(calls: list[_Call]) -> Iterator[tuple[float, float]]:
+    """Yields the times between two successes, from when a call was waiting. The last is first."""
+    until_s, waiting_s = max(calls).ended_s, math.inf
+    for ended_s, called_s, succeeded in sorted(calls, reverse=True):
+        if succeeded:
+            yield max(ended_s, waiting_s), until_s
+            until_s = ended_s
+        waiting_s = min(waiting_s, called_s)
+    yield waiting_s, until_s
 
 
 def _step(from_s: float, until_s: float, latencies_s: list[float]) -> Step:

@@ -87,7 +87,7 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
     """Runs all checks on what `history.read` returns."""
     gaps = list(defects)
     run = _first(events, history.Started)
-    if run is None:
+    if run is None or not run.workloads:
         gaps.append("the load never started")
         at_s = events[0].at_s if events else 0.0
         run = history.Started(at_s=at_s, scenario="", seed=0, nodes=0, workloads=(), command="")
@@ -107,8 +107,6 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
     elif finished is None or healed is None:
         gaps.append("the run did not reach its end")
     gaps += replay.gaps()
-    if not checks:
-        gaps.append("no workload ran")
     gaps += [f'"{c.promise}" had no {c.cases} to judge' for c in checks if not c.judged]
     void = sum(not fault.proof for fault in faults)
     if 2 * void > len(faults):

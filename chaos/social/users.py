@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import time
 from collections import Counter
 from contextlib import suppress
+
+import asyncpg
 
 from chaos.history import History, Outcome, Read, Written
 from rendezvous_raft.bench.social.network import SocialNetwork
@@ -14,7 +17,9 @@ from rendezvous_raft.bench.social.services import STORAGE
 from rendezvous_raft.bench.social.trace import Step
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.context import RendezvousContext, use_context
+from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.shims.sql import AsyncSqlShim
 
 STORE = "postgres"
 POSTS_PER_S = 10.0
@@ -27,6 +32,13 @@ FINAL_WAIT_S = 20.0
 SHORT_WAIT_S = 1.0
 """For a post that has not arrived, and for all after the first one that was stuck."""
 FINAL_WAITS_AT_ONCE = 200
+DATASTORE_ERRORS = (
+    OSError,
+    asyncpg.PostgresError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,
+    GeoStoreError,
+)
 
 
 class Users:
@@ -57,6 +69,39 @@ class Users:
         while True:
             self._record()
             await asyncio.sleep(TRACE_POLL_S)
+
+    async def keep_writing(self, writer: AsyncClient, reader: AsyncClient) -> None:
+        """Writes posts without the services, and reads each at once, until it is cancelled.
+
+        The message of compose-post names the branch of its post itself. These readers have only the
+        context that the shim has left.
+        """
+        store = self.network.store
+        shim = AsyncSqlShim(writer, STORAGE, regions=store.regions)
+        for number in itertools.count(1):
+            post_id, called_s, outcome = f"direct-{number}", time.monotonic(), Outcome.UNKNOWN
+            with suppress(*DATASTORE_ERRORS):
+                try:
+                    context = await self._write(writer, shim, post_id)
+                    self._contexts[post_id], outcome = context, Outcome.ACKNOWLEDGED
+                finally:
+                    self._history.record(
+                        Written(store=STORE, key=post_id, called_s=called_s, outcome=outcome)
+                    )
+                await self._read(reader, post_id, context, WAIT_S, final=False)
+            await asyncio.sleep(1 / POSTS_PER_S)
+
+    async def _write(self, client: AsyncClient, shim: AsyncSqlShim, post_id: str) -> str:
+        """Writes a post in a new request, and returns the context after the commit."""
+        store = self.network.store
+        primary = await asyncpg.connect(store.url(store.writer_region))
+        try:
+            with client.request() as request:
+                async with shim.tagged(primary):
+                    await primary.execute(store.write_post, post_id, b"")
+                return request.context.encode()
+        finally:
+            primary.terminate()
 
     def post(self) -> asyncio.Task[None]:
         """Starts the request of one post."""
@@ -102,21 +147,23 @@ class Users:
 
         async def read_some() -> None:
             for post_id, context in contexts:
-                await self._read_back(client, post_id, context, has_arrived=post_id in arrived)
+                is_due = post_id in arrived and not self._is_stuck
+                timeout_s = FINAL_WAIT_S if is_due else SHORT_WAIT_S
+                granted = await self._read(client, post_id, context, timeout_s, final=True)
+                self._is_stuck |= is_due and not granted
 
         await asyncio.gather(*(read_some() for _ in range(FINAL_WAITS_AT_ONCE)))
 
-    async def _read_back(
-        self, client: AsyncClient, post_id: str, context: str, *, has_arrived: bool
-    ) -> None:
+    async def _read(
+        self, client: AsyncClient, post_id: str, context: str, timeout_s: float, *, final: bool
+    ) -> bool:
+        """Waits for a post and looks for it. Returns whether the wait was granted."""
         region, called_s = self.network.reader_region, time.monotonic()
-        timeout_s = FINAL_WAIT_S if has_arrived and not self._is_stuck else SHORT_WAIT_S
         try:
             with use_context(RendezvousContext.decode(context)):
                 await client.wait_request(timeout=timeout_s, on_timeout="raise")
         except RendezvousError as error:
             granted, detail = False, f"{context}: {error!r}"
-            self._is_stuck |= has_arrived
         else:
             granted, detail = True, context
         found = await self.network.store.read(region, post_id) is not None
@@ -128,10 +175,11 @@ class Users:
                 called_s=called_s,
                 granted=granted,
                 copies=int(found),
-                final=True,
+                final=final,
                 detail=detail,
             )
         )
+        return granted
 
     async def _post(self, number: int) -> None:
         post_id, called_s, outcome = f"post-{number}", time.monotonic(), Outcome.UNKNOWN

@@ -56,11 +56,16 @@ class SocialWorkload:
         self._stack.push_async_callback(self._client.close)
         self._posting = asyncio.create_task(self._users.keep_posting(rng))
         self._recording = asyncio.create_task(self._users.keep_recording())
-        self._tasks += [self._posting, self._recording]
+        writer = AsyncClient(endpoints[WRITER_REGION], region=WRITER_REGION)
+        self._stack.push_async_callback(writer.close)
+        self._writing = asyncio.create_task(self._users.keep_writing(writer, self._client))
+        self._tasks += [self._posting, self._recording, self._writing]
 
     async def drain(self) -> None:
         """See `Workload.drain`."""
         self._posting.cancel()
+        if not self._writing.cancel():
+            self._writing.result()  # it has failed
         await self._users.drain()
         for name, process in self._users.network.processes.items():
             if not process.running:

@@ -180,7 +180,7 @@ INVALID = {
     "never started": {"start": None},
     "did not reach its end": {"end": None},
     "aborted: Ctrl-C": {"end": {"aborted": "Ctrl-C"}},
-    "no workload": {"start": {"workloads": ()}},
+    "the load never": {"start": {"workloads": ()}},
     "no waits for an open branch": {"wait": {"called_s": 4.5}},
     "no reads after a granted wait": {"read": {"granted": False}},
     "no writes sent twice": {"repeated": None},
@@ -259,11 +259,12 @@ def test_the_history_of_a_ledger_shows_the_same_violations(tmp_path):
 
 def test_throughput_latency_and_windows_without_service():
     served = [replace(GOOD["write"], at_s=s, called_s=s - 0.25) for s in (0.25, 0.5, 1.25, 4.5)]
-    failed = [replace(GOOD["write"], at_s=s, outcome=Outcome.UNKNOWN) for s in (3, 6.5)]
+    unknown = replace(GOOD["write"], outcome=Outcome.UNKNOWN)
+    failed = [replace(unknown, called_s=1, at_s=3), replace(unknown, called_s=7, at_s=9)]
     (series,) = timeline.measure([*served, *failed, GOOD["final"]], 0, 10)
     assert [step.per_second for step in series.steps] == [2, 1, 0, 0, 1, 0, 0, 0, 0, 0]
     assert [step.p99_ms for step in series.steps[:3]] == [250, 250, None]
-    assert series.outages == [(1.25, 4.5), (4.5, 6.5)]
+    assert series.outages == [(1.25, 4.5), (7, 9)]  # nobody called from 4.5 to 7
 
 
 def test_text_of_the_run_stays_text_in_the_page(tmp_path):
