@@ -16,7 +16,8 @@ from pathlib import Path
 from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.topology import LOOPBACK
 
-READY_TIMEOUT_S = 60.0
+READY_TIMEOUT_S = 240.0
+"""RabbitMQ needs more than a minute on a busy machine. A server that exits is noticed at once."""
 READY_POLL_INTERVAL_S = 0.02
 STOP_GRACE_S = 10.0
 LOG_TAIL_BYTES = 2_048
