@@ -82,10 +82,10 @@ _FAILURES = (
 _CLOSED = re.compile(r"Socket closed|Connection reset|Broken pipe|handshake failed", re.IGNORECASE)
 _CLOSED_EARLY = ConnectionFailure(
     "the node closed the connection at once; it probably requires TLS, or a client certificate that"
-    " it trusts and that has not expired",
+    " it trusts and that has not expired, or it is down behind a proxy",
     "set tls_ca to the file of the authority that signed the node's certificate, and tls_cert and"
     " tls_key if the node requires a client certificate; or use the gRPC address of the node (by"
-    " default port 7600), if this is its Raft address",
+    " default port 7600), if this is its Raft address; or start the node behind the proxy",
 )
 
 

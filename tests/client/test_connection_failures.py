@@ -127,6 +127,7 @@ def text_of_grpc(
         (hanging_program, None, "the program that listens there does not answer"),
         (lambda: answering(b"HTTP/1.1 400 Bad Request\r\n\r\n"), None, "does not speak gRPC"),
         (lambda: answering(b""), None, "it probably requires TLS"),
+        (lambda: answering(b""), None, "or it is down behind a proxy"),
         (lambda: node(HOST), None, "it probably requires TLS"),
         (node, AUTHORITY, "the client uses TLS, but the node does not"),
         (lambda: node(HOST), OTHER, "is not signed by an authority in tls_ca"),
