@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
 
 from rendezvous_raft import use_context
+from rendezvous_raft.bench.local_cluster import until
 from rendezvous_raft.bench.social import services
 from rendezvous_raft.bench.social.services import COMPOSE, STORAGE, TIMELINE
 from rendezvous_raft.bench.social.trace import Trace
@@ -25,6 +25,9 @@ async def test_the_reader_waits_for_an_unregistered_post_but_not_for_itself(
     async def publish(message, _routing_key):
         messages.append(message)
 
+    async def has_closed():
+        return f"{COMPOSE} close" in [step["step"] for step in trace.read_new()]
+
     async def is_granted(**scope):
         with use_context(find_context(messages[0].headers)):
             return not (await client.wait_request(region="us", timeout=0, **scope)).timed_out
@@ -39,9 +42,7 @@ async def test_the_reader_waits_for_an_unregistered_post_but_not_for_itself(
                 exchange=SimpleNamespace(publish=publish),
             )
             request_id = await compose.compose(services.Post(post_id="p", author=1, wait_s=1))
-            async with asyncio.timeout(60):
-                while f"{COMPOSE} close" not in [step["step"] for step in trace.read_new()]:
-                    await asyncio.sleep(0.01)
+            await until(has_closed, "compose-post did not close its branch")
         assert await compose.unfinished(request_id) == [STORAGE, TIMELINE]
         assert (await is_granted(), await is_granted(service=STORAGE)) == (False, False)
 
