@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
@@ -27,9 +28,10 @@ def main(directory: Path) -> int:
     except OSError as error:
         print(f"error: {error}", file=sys.stderr)
         return NO_HISTORY
-    for line in _summary(judged, series):
-        print(line)
-    print(f"report: {directory / 'report.html'}")
+    with suppress(OSError):  # the terminal or the pipe is gone
+        print(
+            *_summary(judged, series), f"report: {directory / 'report.html'}", sep="\n", flush=True
+        )
     return EXIT_CODES[judged.verdict]
 
 

@@ -176,10 +176,10 @@ def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict
     command = [sys.executable, "-m", "chaos", "run", f"--scenario={scenario}", f"--seed={seed}"]
     command += [f"--duration={bug.seconds}s", f"--data-dir={directory / 'run'}"]
     environment = os.environ | {"PYTHONPATH": str(source)}
-    with (
-        (directory / "output.txt").open("wb") as output,
-        subprocess.Popen(command, cwd=source, env=environment, stdout=output, stderr=output) as one,
-    ):
+    with (directory / "output.txt").open("wb") as log:
+        one = subprocess.Popen(
+            command, cwd=source, env=environment, stdout=log, stderr=log, start_new_session=True
+        )
         try:
             while one.poll() is None and not _has_shown(bug, directory / "run"):
                 time.sleep(LOOK_EVERY_S)
@@ -188,7 +188,7 @@ def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict
             one.wait()
     report = directory / "run" / "report.json"
     if not report.exists():
-        return "no report", {}
+        return "invalid", {}
     judged = json.loads(report.read_text("utf-8"))
     return judged["verdict"], judged["violations"]
 
@@ -207,7 +207,8 @@ def main() -> int:
         prog="python -m chaos.planted",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        epilog="Exit status: 0 if every run had the expected result, 1 if not.\n\nBugs:\n"
+        epilog="Exit status: 0 if every run had the expected result, 1 if not.\n"
+        "REPEAT marks a run that proves nothing; its output.txt says why.\n\nBugs:\n"
         + "\n".join(f"  {name:24}{bug.summary}" for name, bug in BUGS.items()),
     )
     parser.add_argument("bugs", nargs="*", metavar="BUG", help="the bugs to plant [all]")
@@ -231,7 +232,8 @@ def main() -> int:
         expected += is_good
         seen = ", ".join(f"{count} x {kind}" for kind, count in violations.items())
         seconds = time.monotonic() - started_s
-        print(f"{name:24}{good if is_good else bad:8}{seconds:<9.0f}{ended:11}{seen}", flush=True)
+        result = good if is_good else "REPEAT" if ended == "invalid" else bad
+        print(f"{name:24}{result:8}{seconds:<9.0f}{ended:11}{seen}", flush=True)
     print(f"{expected} of {len(names)} {good}")
     return 0 if expected == len(names) else 1
 
