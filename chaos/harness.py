@@ -36,6 +36,8 @@ SPOT_CHECK_REQUESTS = 30
 CONCURRENT_READS = 8
 REQUEST_TTL_MS = 20 * 86_400_000
 """No request expires before the final reads, unless the longest jump of a clock fools a node."""
+STALL_S = 0.5
+"""If a short timer takes longer than this, the proxies are slow enough to cause elections."""
 ROOT = Path(__file__).parent.parent
 
 
@@ -84,6 +86,7 @@ class Run:
         with history.History(self.plan.directory, "harness") as records:
             try:
                 async with AsyncExitStack() as stack:
+                    stack.callback(asyncio.create_task(record_stalls(records)).cancel)
                     self.stage = await self._start(stack, records)
                     await self._attack(self.stage)
             except asyncio.CancelledError:
@@ -244,6 +247,15 @@ def deal(faults: list[Fault], scenario: Scenario, rng: random.Random) -> Deck:
     for _ in itertools.count() if scenario.repeat else range(1):
         for fault in rng.sample(faults, len(faults)) if scenario.order == "shuffled" else faults:
             yield fault, random.Random(rng.getrandbits(64))  # noqa: S311 (replayable)
+
+
+async def record_stalls(records: history.History) -> None:
+    """Records when the event loop is slow, until it is cancelled."""
+    while True:
+        began_s = time.monotonic()
+        await asyncio.sleep(STALL_S / 5)
+        if time.monotonic() - began_s > STALL_S:
+            records.record(history.Stalled(began_s=began_s))
 
 
 def _hooked(node: DevNode, config_path: Path) -> Sequence[str]:

@@ -86,6 +86,13 @@ class FaultEnded(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Stalled(Event):
+    """The harness got too little CPU time until now, and so did its proxies and clients."""
+
+    began_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Healed(Event):
     """All faults and the load have ended. The final reads follow."""
 

@@ -392,9 +392,13 @@ async def spot_check(nodes: Nodes, ledger: Ledger, requests: Sequence[str]) -> i
 
 
 class Prober:
-    """Sends a write through each surviving node every 10 ms until one is acknowledged."""
+    """Sends a write through each surviving node every 10 ms until one is acknowledged.
+
+    In a long outage the pauses grow, so that the probes do not slow down the recovery.
+    """
 
     PERIOD_S = 0.010
+    PRECISION = 0.05
     IN_FLIGHT_MAX = 500
 
     def __init__(self, name: str, clients: list[RecordedClient]) -> None:
@@ -419,7 +423,8 @@ class Prober:
                         call = group.create_task(self._probe(client, self._number, answered))
                         self._calls.add(call)
                         call.add_done_callback(self._calls.discard)
-                await asyncio.wait([answered], timeout=self.PERIOD_S)
+                pause_s = max(self.PERIOD_S, self.PRECISION * (time.monotonic() - since_s))
+                await asyncio.wait([answered], timeout=pause_s)
         return answered.result() - since_s if answered.done() else None
 
     async def _probe(

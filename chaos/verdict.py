@@ -31,6 +31,10 @@ KINDS = {
     LIVE: ("stuck wait", "late release"),
 }
 """The kinds of violations that break each promise."""
+STARVED_SHARE = 1 / 3
+"""If the harness stalled for this share of a time limit, the product is not to blame for it."""
+RECOVERY_S = 120.0
+"""The time before the end of a broken run in which stalls count."""
 
 E = TypeVar("E", bound=Event)
 
@@ -101,7 +105,10 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
 
     failures = [f"{count} x {kind}" for kind, count in violations.items()]
     if finished is not None and finished.broken:
-        failures.append(finished.broken)
+        if replay.starved(max(run.at_s, finished.at_s - RECOVERY_S), finished.at_s):
+            gaps.append(f"the machine was too busy to tell the cause of this: {finished.broken}")
+        else:
+            failures.append(finished.broken)
     if finished is not None and finished.aborted:
         gaps.append(f"the run was aborted: {finished.aborted}")
     elif finished is None or healed is None:
@@ -146,9 +153,10 @@ class _Replay:
     def __init__(self, events: Sequence[Event], run: history.Started, faults: list[Fault]) -> None:
         spans = [(run.at_s + fault.began_s, run.at_s + fault.ended_s) for fault in faults]
         failovers = [span for span, fault in zip(spans, faults, strict=True) if fault.loses_data]
+        self._stalls = [(e.began_s, e.at_s) for e in events if isinstance(e, history.Stalled)]
         self._now_s = run.at_s
         self.ledger = Ledger(clock=lambda: self._now_s)
-        self.answers = Answers(self.ledger, spans, run.wall_s - run.at_s)
+        self.answers = Answers(self.ledger, sorted(spans + self._stalls), run.wall_s - run.at_s)
         self.reads = Reads(events, failovers, run.wall_s - run.at_s)
         self.violated_s: set[float] = set()
         self._stored: set[str] = set()
@@ -200,6 +208,11 @@ class _Replay:
         if self.reads.unread:
             yield f"{len(self.reads.unread)} writes of the application were not read at the end"
 
+    def starved(self, from_s: float, until_s: float) -> bool:
+        """Returns whether the harness stalled for much of the time between two moments."""
+        overlaps = (min(until_s, end_s) - max(from_s, start_s) for start_s, end_s in self._stalls)
+        return sum(one for one in overlaps if one > 0) > STARVED_SHARE * (until_s - from_s)
+
     def _violations(self) -> int:
         return sum(self.ledger.violations.counts.values()) + sum(
             self.reads.violations.counts.values()
@@ -231,6 +244,10 @@ class _Replay:
                 self._compared += ledger.judge(event.node, event.request_id, event.seen)
             case history.Answer():
                 self.answers.judge(event)
+            case history.Read(final=True, granted=False) if event.copies and self.starved(
+                event.called_s, event.at_s
+            ):
+                pass  # the write counts as unread, which makes the run invalid
             case history.Read():
                 self.reads.judge(event)
             case _:

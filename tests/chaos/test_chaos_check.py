@@ -86,6 +86,10 @@ PASSING = {
     },
     "a failover loses a write, and its wait goes on": SECOND_POST | {"fault": {"loses_data": True}},
     "a fault delays a wait": {"slow": wait(ended_s=21)},
+    "a stall of the harness delays a wait": {
+        "slow": wait(ended_s=30),
+        "stall": h.Stalled(at_s=25, began_s=15),
+    },
     "a close with an unknown outcome did not happen": {
         "register2": replace(GOOD["register"], at_s=20, branch_id="c"),
         "registered2": replace(GOOD["registered"], at_s=21, branch_id="c"),
@@ -169,6 +173,18 @@ def test_a_bad_history_fails_one_check(case, tmp_path):
     broken = [(c["workload"], c["promise"]) for c in found["checks"] if c["violations"]]
     assert broken == [(workload, promise)]
     assert len(found["descriptions"]) == len(found["violated_s"]) == 1
+
+
+@pytest.mark.parametrize(("began_s", "expected"), [(20, "invalid"), (61.9, "fail")])
+@pytest.mark.parametrize("change", [{"end": {"broken": "x"}}, {"final": {"granted": False}}])
+def test_a_time_limit_proves_nothing_if_the_harness_starved(change, began_s, expected):
+    stall = h.Stalled(at_s=62, began_s=began_s)
+    assert verdict.judge(events(stall=stall, **change)).verdict == expected
+
+
+def test_a_stall_excuses_no_wrong_answer():
+    stall = h.Stalled(at_s=62, began_s=0)
+    assert verdict.judge(events(stall=stall, final={"copies": 0})).verdict == "fail"
 
 
 def test_a_cluster_that_does_not_recover_fails():

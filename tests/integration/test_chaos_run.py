@@ -90,15 +90,16 @@ async def test_a_fault_has_its_proof_or_is_void(
     assert run.digests == 3
 
 
-async def test_a_node_that_ends_by_itself_fails_the_run(tmp_path: Path) -> None:
+async def test_a_node_that_ends_by_itself_breaks_the_run(tmp_path: Path) -> None:
     class Crashing(ApiWorkload):
         async def start(self, stage: Stage, rng: random.Random) -> None:
             await stage.nodes.kill(["n2"])
 
-    await harness.Run(plan(tmp_path, []), [Crashing(rate=0)], lambda _text: None).run()
+    run = harness.Run(plan(tmp_path, []), [Crashing(rate=0)], lambda _text: None)
+    await run.run()
     judged = verdict.judge(*history.read(tmp_path))
-    assert judged.verdict == "fail"
-    assert judged.reasons[0].startswith("n2 ended (killed by SIGKILL)")
+    assert run.broken.startswith("n2 ended (killed by SIGKILL)")
+    assert any(run.broken in reason for reason in judged.reasons)
 
 
 async def test_signals_end_all_processes_also_a_paused_one(tmp_path: Path) -> None:
