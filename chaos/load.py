@@ -17,13 +17,15 @@ from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.types import Status
 
-SERVICE = "post-storage"
+SERVICE = "orders"
 KEEPER = "archive"
 """Service of the branch that stays open in the requests of a `Reader`."""
 REGIONS = ("eu", "us")
 BRANCHES_PER_REQUEST = 20
 REPEATED_SHARE = 0.05
 """Share of the acknowledged operations that are sent a second time."""
+REGISTERED_AGAIN_SHARE = 0.3
+"""Share of the acknowledged closes after which the branch is registered again."""
 CALL_TIMEOUT_S = 10.0
 """Timeout of each call. It is longer than any failover, so that few outcomes stay unknown."""
 WAIT_TIMEOUT_S = 30.0
@@ -34,6 +36,12 @@ CLOSE_PAUSE_S_MAX = 0.3
 """Longest pause of a `Reader` before each close."""
 BRANCH_REGIONS = ((), ("eu",), ("us",), ("eu", "us"))
 """The kinds of branches that a `Reader` registers. The first is global."""
+
+
+def connect(nodes: Nodes, names: Sequence[str]) -> AsyncClient:
+    """Returns a client for some nodes, the preferred one first."""
+    endpoints = [nodes.addresses[name] for name in names]
+    return AsyncClient(endpoints, region=REGIONS[0], timeout=CALL_TIMEOUT_S)
 
 
 class RecordedClient:
@@ -145,6 +153,8 @@ class Writer:
         await self._pause()
         if closed and self._rng.random() < REPEATED_SHARE:
             await self._client.close_again(branch_id, region)
+        if closed and self._rng.random() < REGISTERED_AGAIN_SHARE:
+            await self._client.register_again(branch_id)  # must not open the branch again
 
     async def _pause(self) -> None:
         if self._pause_s:
@@ -283,17 +293,20 @@ class Reader:
                 nothing_open = await call()
         except (NotFound, RequestExpired) as error:
             nodes = ", ".join(route.nodes)
-            self._ledger.violations.add("lost", f"{request_id}, asked through {nodes}: {error}")
+            self._ledger.violation("lost", f"{request_id}, asked through {nodes}: {error}")
             return
         except RendezvousError as error:
             self._ledger.error(error.code)
+        # Not the context's own revision: a context that lags would excuse a wrong answer.
+        branches = (self._ledger.branches[one] for one in self._ledger.by_request[request_id])
+        revision = max(branch.registration.revision for branch in branches)
         self._answers.judge(
             Answer(
                 request_id=request_id,
                 nodes=route.nodes,
                 service=service,
                 region=region,
-                min_revision=None if context is None else context.min_revision,
+                min_revision=None if context is None else revision,
                 called_s=called_s,
                 ended_s=time.monotonic(),
                 deadline_s=None if timeout_s is None else called_s + timeout_s,
@@ -354,9 +367,12 @@ async def run_load(
             load.append(asyncio.create_task(reader.run(stop)))
         try:
             yield
-        finally:
             stop.set()
             await asyncio.gather(*load)
+        finally:
+            for task in load:
+                task.cancel()
+            await asyncio.wait(load)
 
 
 async def spot_check(nodes: Nodes, ledger: Ledger, requests: Sequence[str]) -> int:
@@ -376,9 +392,13 @@ async def spot_check(nodes: Nodes, ledger: Ledger, requests: Sequence[str]) -> i
 
 
 class Prober:
-    """Sends a write through each surviving node every 10 ms until one is acknowledged."""
+    """Sends a write through each surviving node every 10 ms until one is acknowledged.
+
+    In a long outage the pauses grow, so that the probes do not slow down the recovery.
+    """
 
     PERIOD_S = 0.010
+    PRECISION = 0.05
     IN_FLIGHT_MAX = 500
 
     def __init__(self, name: str, clients: list[RecordedClient]) -> None:
@@ -395,16 +415,16 @@ class Prober:
         """
         answered: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         end_s = since_s + timeout_s
-        while not answered.done() and time.monotonic() < end_s:
-            if len(self._calls) < self.IN_FLIGHT_MAX:
-                for client in self._clients:
-                    self._number += 1
-                    call = asyncio.create_task(self._probe(client, self._number, answered))
-                    self._calls.add(call)
-                    call.add_done_callback(self._calls.discard)
-            await asyncio.wait([answered], timeout=self.PERIOD_S)
-        if self._calls:
-            await asyncio.gather(*self._calls)
+        async with asyncio.TaskGroup() as group:
+            while not answered.done() and time.monotonic() < end_s:
+                if len(self._calls) < self.IN_FLIGHT_MAX:
+                    for client in self._clients:
+                        self._number += 1
+                        call = group.create_task(self._probe(client, self._number, answered))
+                        self._calls.add(call)
+                        call.add_done_callback(self._calls.discard)
+                pause_s = max(self.PERIOD_S, self.PRECISION * (time.monotonic() - since_s))
+                await asyncio.wait([answered], timeout=pause_s)
         return answered.result() - since_s if answered.done() else None
 
     async def _probe(
