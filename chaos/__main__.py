@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
@@ -208,7 +208,7 @@ def _listing() -> Iterator[str]:
         yield f"  {name:20}{scenario.load(name).summary}"
     groups = {"the cluster": CLUSTER_FAULTS} | {
         f"the workload {name}": scenario.Scenario(workloads=(name,)).new_workloads()[0].faults
-        for name in scenario.load("standard").workloads
+        for name in get_args(scenario.Name)
     }
     for title, faults in groups.items():
         if faults:

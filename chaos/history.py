@@ -57,7 +57,7 @@ class Started(Event):
     scenario: str
     seed: int
     nodes: int
-    workloads: Sequence[Literal["api", "social"]]
+    workloads: Sequence[Literal["api", "social", "scaling"]]
     command: str
     """The command that repeats the run."""
     wall_s: float = field(default_factory=time.time)

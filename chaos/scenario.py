@@ -21,6 +21,13 @@ def _ascending(pair: tuple[float, float]) -> tuple[float, float]:
     return pair
 
 
+def _compatible(names: tuple[str, ...]) -> tuple[str, ...]:
+    if "scaling" in names and len(names) > 1:
+        raise ValueError("scaling needs a known load, so it runs alone")
+    return names
+
+
+Name = Literal["api", "social", "scaling"]
 Seconds = Annotated[float, Field(ge=0, le=3_600)]
 Range = Annotated[tuple[Seconds, Seconds], AfterValidator(_ascending)]
 
@@ -31,7 +38,9 @@ class Scenario(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     summary: str = ""
-    workloads: tuple[Literal["api", "social"], ...] = Field(default=("api",), min_length=1)
+    workloads: Annotated[tuple[Name, ...], AfterValidator(_compatible)] = Field(
+        default=("api",), min_length=1
+    )
     faults: tuple[str, ...] | None = None
     """None: all faults of the cluster and of the workloads."""
     order: Literal["shuffled", "listed"] = "shuffled"
@@ -49,6 +58,10 @@ class Scenario(BaseModel):
             from chaos.social import SocialWorkload  # noqa: PLC0415 (needs drivers)
 
             found.append(SocialWorkload())
+        if "scaling" in self.workloads:
+            from chaos.scaling import ScalingWorkload  # noqa: PLC0415 (needs drivers)
+
+            found.append(ScalingWorkload())
         if "api" in self.workloads:
             found.append(ApiWorkload(rate=self.rate))
         return found

@@ -155,6 +155,7 @@ class _Replay:
         failovers = [span for span, fault in zip(spans, faults, strict=True) if fault.loses_data]
         self._stalls = [(e.began_s, e.at_s) for e in events if isinstance(e, history.Stalled)]
         self._now_s = run.at_s
+        self._application = "scaling" if "scaling" in run.workloads else "social"
         self.ledger = Ledger(clock=lambda: self._now_s)
         self.answers = Answers(self.ledger, sorted(spans + self._stalls), run.wall_s - run.at_s)
         self.reads = Reads(events, failovers, run.wall_s - run.at_s)
@@ -191,7 +192,7 @@ class _Replay:
             (LIVE, answers.woken_waits, "waits that a close ended"),
         )
         yield from rows(
-            "social",
+            self._application,
             reads.violations,
             (FRESH, reads.granted, "reads after a granted wait"),
             (DURABLE, reads.acknowledged, "final reads of acknowledged writes"),
