@@ -107,14 +107,14 @@ def _wanted(policy: Policy, shards: Shards) -> Decision:
         if len(shards.loads) >= policy.maximum:
             return Decision(None, "joining or draining shards take up the maximum")
         name = f"{PREFIX}{1 + max(map(_number, shards.names), default=0)}"
-        return Decision(Step("add", name), f"{needed} shards are needed")
+        return Decision(Step("add", name), f"the load needs {needed}")
     if shards.silent:
         return Decision(None, f"metrics are missing for {', '.join(shards.silent)}")
     if has_spare(policy, shards):
         newest = max(shards.active, key=_number)
         if not _number(newest):
             return Decision(None, "a shard is spare, but the scaler has started none of them")
-        return Decision(Step("retire", newest), f"{count - 1} shards are enough")
+        return Decision(Step("retire", newest), f"the load fits {count - 1}")
     if instances(shards.load, policy.ceiling, policy.target) > count:
         return Decision(None, "the load needs more shards than the maximum")
     return Decision(None, "the shards fit the load")

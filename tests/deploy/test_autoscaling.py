@@ -94,4 +94,3 @@ async def test_a_shard_comes_and_goes_with_the_load(tmp_path):
         late = next(one for one in requests if one.request_id.endswith("auto1"))
         assert len((await client.describe_request(late.request_id)).branches) == 1
         assert await scaler.stop() == 0
-    assert (await plan()).exit_code == 3

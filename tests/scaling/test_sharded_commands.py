@@ -23,7 +23,7 @@ from rendezvous_raft.testing import TestServer
 @contextmanager
 def dev(directory, *flags):
     command = [sys.executable, "-m", "rendezvous_raft", "dev", "--nodes", "1", "--base-port", "0"]
-    command += ["--data-dir", str(directory), "--json", *flags]
+    command += ["--data-dir", str(directory), "--json", "--no-store", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
             yield {
