@@ -263,7 +263,8 @@ class SimulatedAws:
                 script = running[name].user_data
                 if script is None:
                     continue  # somebody else's
-                own = {**os.environ, **self.environment, "ADDRESS": running[name].private_ip}
+                address = str(running[name].private_ip)
+                own = {**os.environ, **self.environment, "ADDRESS": address}
                 machine = SimulatedMachine(self.directory / name, own)
                 self._machines[name] = machine
                 self._threads.submit(machine.boot, script.decode())

@@ -24,7 +24,7 @@ from rendezvous_raft.scaling.providers import LocalProvider
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
-PACE = "--window 2s --shrink-after 2.5s --cool-down 100ms --drain 100ms --interval 200ms"
+PACE = "--window 4s --shrink-after 4.1s --cool-down 100ms --drain 100ms --interval 200ms"
 
 
 def scraping(directory, targets):
@@ -34,7 +34,7 @@ def scraping(directory, targets):
     ]
     found = [{"files": [f"{directory}/*.json"], "refresh_interval": "500ms"}]
     job = {"job_name": "rendezvous", "static_configs": listed, "file_sd_configs": found}
-    return json.dumps({"global": {"scrape_interval": "400ms"}, "scrape_configs": [job]})
+    return json.dumps({"global": {"scrape_interval": "1s"}, "scrape_configs": [job]})
 
 
 async def test_a_shard_comes_and_goes_with_the_load(tmp_path):
@@ -83,7 +83,10 @@ async def test_a_shard_comes_and_goes_with_the_load(tmp_path):
             for query in queries:
                 while not has_data(await server.query(query)):
                     await post()
-        needs = {one["kind"]: one for one in json.loads((await plan()).stdout)["needs"]}
+        planning = asyncio.create_task(plan())
+        while not planning.done():
+            await post()
+        needs = {one["kind"]: one for one in json.loads(planning.result().stdout)["needs"]}
         assert [one["running"] for one in needs.values()] == [2, 1, 1]
         assert (needs["gateway"]["needed"], needs["monitor"]["needed"]) == (1, 1)
 
