@@ -10,7 +10,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial

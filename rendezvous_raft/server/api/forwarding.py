@@ -24,6 +24,7 @@ from rendezvous_raft.shard_map import HOME
 
 if TYPE_CHECKING:
     from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+    from rendezvous_raft.client._connections import Metadata
     from rendezvous_raft.client.relay import Router
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.rpcs import Call, Context
@@ -117,7 +118,7 @@ class Forwarder:
         caller = self._caller_of(context)
         relay = self._relays.get(caller)
         if relay is None:
-            metadata = ((CALLER_KEY, caller), *self._metadata)
+            metadata: Metadata = ((CALLER_KEY, caller), *self._metadata)
             try:
                 relay = Relay(self.router, credentials=self._credentials, metadata=metadata)
             except InvalidArgument as error:  # not the fault of the caller

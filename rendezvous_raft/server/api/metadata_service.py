@@ -108,7 +108,7 @@ def rpcs(
         drain=drain,
         metrics=metrics,
         shards=routing,
-        routed=routing and guarded(routing.wrap(pipelined, are_items=True)),
+        routed=guarded(routing.wrap(pipelined, are_items=True)) if routing else None,
     )
     methods = routing.wrap(methods) if routing else methods
     return {**methods, "Execute": Rpc(execute.execute, math.inf)}

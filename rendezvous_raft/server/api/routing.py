@@ -130,7 +130,8 @@ class Routing:
         elif name == "ListRequests":
             response = await self._list(request, call)
         else:
-            response = await self._subscribe(request, call)
+            await self._subscribe(request, call)
+            return None
         if not is_item:
             send_map(name, call, self.shards.map)
         return response
@@ -307,16 +308,16 @@ class Routing:
         finally:
             watcher.cancel()
 
-    async def _end_at_change(self, names: list[str], timeout: asyncio.Timeout) -> None:
+    async def _end_at_change(self, names: list[str], limit: asyncio.Timeout) -> None:
         while self._names() == names:  # noqa: ASYNC110 - the map is part of the replicated state
             await asyncio.sleep(MAP_CHECK_S)
-        timeout.reschedule(0)
+        limit.reschedule(0)
 
     async def _merge(self, names: list[str], request: pb.SubscribeRequest, call: Call) -> None:
         accept_batches(request, call)
         if not request.cluster_identity:
             request.resume_revision = 0  # nobody knows of which shard it is
-        merged, tasks = _MergedCall(call, len(names)), []
+        merged, tasks = _MergedCall(call, len(names)), list[asyncio.Task[Any]]()
         for name in names:
             part = pb.SubscribeRequest()
             part.CopyFrom(request)
