@@ -16,7 +16,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from rendezvous_raft.client.evidence import prometheus_counter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
-from rendezvous_raft.observability.metrics import MetricsRegistry
+from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
 from rendezvous_raft.propagation.calls import dropped_contexts
 from rendezvous_raft.scaling.ceilings import Ceilings
 from rendezvous_raft.scaling.metrics import ScalerMetrics
@@ -56,6 +56,12 @@ A [gateway](gateway.md) has these, and the `rendezvous_grpc_server_*` metrics of
 
 They all also have the usual metrics of a Python process: `process_*` and `python_gc_*`.
 
+## Replicas of an HTTP service
+
+`rendezvous replicate` has these, and those of a node.
+
+{replicas}
+
 ## Applications
 
 The SDK uses the default registry \
@@ -87,6 +93,8 @@ def page() -> str:
     MonitorMetrics(monitors)
     scalers = MetricsRegistry()
     ScalerMetrics(scalers, Ceilings(shard=1), target=1)
+    replicas = MetricsRegistry()
+    ReplicaMetrics(replicas)
     dropped_contexts()
     prometheus_counter()
     return PAGE.format(
@@ -94,6 +102,7 @@ def page() -> str:
         monitors=table(monitors._registry),
         gateways=table(Gateway(GatewayConfig(endpoints=("127.0.0.1:7600",)))._registry._registry),
         scalers=table(scalers._registry),
+        replicas=table(replicas._registry),
         applications=table(REGISTRY),
     )
 
