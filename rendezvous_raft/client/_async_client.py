@@ -12,7 +12,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -60,6 +60,8 @@ from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 

@@ -10,7 +10,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Generator, Callable, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -58,6 +58,8 @@ from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 

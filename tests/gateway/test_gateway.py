@@ -109,7 +109,7 @@ async def test_the_sdk_and_a_subscription_work_through_a_gateway(world):
         with client.request():
             branch = await client.register_branch("posts", regions=["eu"])
             assert (await anext(events)).branch_id == branch.branch_id
-            assert (await client.wait_request(timeout=0.01)).timed_out
+            assert (await client.wait_request(timeout=0)).timed_out
             wait = asyncio.create_task(client.wait_request())
             await until(lambda: waits_at(node) == 1)
             await client.close_branch(branch.branch_id, "eu")

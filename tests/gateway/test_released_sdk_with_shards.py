@@ -28,7 +28,8 @@ with rv.Client(sys.argv[1], region="eu", timeout=60) as client:
     contexts = []
     for text in sys.argv[2:]:
         with rv.use_context(rv.RendezvousContext.decode(text)):
-            (branch,) = client.wait_request(service="posts", timeout=0.2).open_branches
+            assert client.check_request(service="posts").status is rv.Status.OPEN
+            (branch,) = client.describe_request().branches
             assert branch.branch_id in listed
             client.register_branch("mails", regions=["eu"], parent_branch_id=branch.branch_id)
             assert client.close_branch(branch.branch_id, "eu").closed
