@@ -21,8 +21,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import _answers, evidence, results
 from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client._policy import Attempt, CallKind
-from rendezvous_raft.client._shards import ANY, shard_named_by
+from rendezvous_raft.client._policy import ANY, Attempt, CallKind
 from rendezvous_raft.client.arguments import BranchSpec, OnMissing, OnTimeout, Seconds
 from rendezvous_raft.context import (
     LOST,
@@ -41,7 +40,6 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.inputs import parse_bool
 from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX, REQUIRED_BRANCHES_MAX, NodeLimits
-from rendezvous_raft.shard_map import HOME, shard_of
 from rendezvous_raft.types import Consistency, Status, WaitOutcome, identity_text
 
 if TYPE_CHECKING:
@@ -249,6 +247,9 @@ class Call(Generic[AnswerT, ResultT]):
         if session is None:
             return
         if session is not self.session and not session.cluster_identity:
+            from rendezvous_raft.client._shards import shard_named_by  # noqa: PLC0415 - rare
+            from rendezvous_raft.shard_map import HOME, shard_of  # noqa: PLC0415
+
             shard = shard_named_by(self.request)
             if shard == ANY and self.shard is None:
                 shard = HOME  # the client knows no other

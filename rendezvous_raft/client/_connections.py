@@ -30,7 +30,7 @@ from rendezvous_raft.client._pipeline import Pipeline, timer
 from rendezvous_raft.errors import Unavailable
 
 if TYPE_CHECKING:
-    from rendezvous_raft.client._shards import Router
+    from rendezvous_raft.client._policy import Routes
     from rendezvous_raft.tls.client_files import WatchedFiles
 
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
@@ -160,7 +160,7 @@ class Connections:
         open_channel: Callable[[str], grpc.Channel],
         files: WatchedFiles | None = None,
         metadata: Metadata = (),
-        router: Router | None = None,
+        router: Routes | None = None,
     ) -> None:
         self.metadata = metadata
         self.router = router

@@ -36,8 +36,7 @@ from rendezvous_raft.client._calls import (
     optional_seconds,
 )
 from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client._policy import Attempt, Outcome, Retries, RetryPolicy
-from rendezvous_raft.client._shards import ANY, Router
+from rendezvous_raft.client._policy import ANY, Attempt, Outcome, Retries, RetryPolicy, Routes
 from rendezvous_raft.client._transport import SyncTransport, parse_endpoints
 from rendezvous_raft.client.arguments import (
     AttemptEnded,
@@ -54,12 +53,12 @@ from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import RequestScope, current_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
 from rendezvous_raft.limits import PAGE_SIZE_MAX
-from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rendezvous_raft.shard_map import ShardMap
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 
@@ -126,11 +125,9 @@ class Client:
         self._ids = IdFactory()
         self._mistakes = Mistakes(strict_names=strict_names)
         policy, chance = retry or RetryPolicy(), secrets.SystemRandom().random
-        self._router = Router(
-            self.endpoints, region, partial(Retries, policy=policy, chance=chance)
-        )
+        self._routes = Routes(Retries(self.endpoints, policy, chance=chance), region)
         self._transport = SyncTransport(credentials, pipeline=pipeline)
-        self._transport.router = self._router
+        self._transport.router = self._routes
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
@@ -1096,6 +1093,9 @@ class Client:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
+        from rendezvous_raft.shard_map import ShardMap  # noqa: PLC0415 - rarely needed
+
+        router = self._routes.sharded()
         request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)
         try:
             answer = self._call(Call(_calls.SHARD_MAP, request, timeout_s, shard=ANY))
@@ -1103,20 +1103,21 @@ class Client:
             if not error.definite:  # else the node is too old to know the call, or shards
                 raise
         else:
-            self._router.learn(ShardMap.from_message(answer.shard_map))
-        return self._router.map
+            router.learn(ShardMap.from_message(answer.shard_map))
+        return router.map
 
     # How a call is sent.
 
     def _new_request_id(self) -> str:
-        return self._router.place(self._ids.request_id())
+        ulid, router = self._ids.request_id(), self._routes.router
+        return ulid if router is None else router.place(ulid)
 
     def _call(self, call: Call[AnswerT, ResultT]) -> ResultT:
         """Sends a call until it succeeds or the retry policy gives up."""
         self._check_open()
-        now, kind, router = time.monotonic(), call.method.kind, self._router
-        retries = router.home
-        if router.map.version:
+        now, kind, router = time.monotonic(), call.method.kind, self._routes.router
+        retries = self._routes.home
+        if router is not None and router.map.version:
             if call.shard is None:
                 call.shard = router.shard_for(call.request)
             retries = router.retries_of(call.shard)
@@ -1176,8 +1177,10 @@ class Client:
         """Yields the messages of one stream, each with a function that credits its endpoint."""
         self._check_open()
         _calls.check_size(request)
-        shard = self._router.shard_for(request) if shard is None else shard
-        endpoints = self._router.retries_of(shard).endpoints
+        endpoints = self._routes.home.endpoints
+        if (router := self._routes.router) is not None:
+            shard = router.shard_for(request) if shard is None else shard
+            endpoints = router.retries_of(shard).endpoints
         endpoint = endpoints.choose(time.monotonic())
         succeeded = partial(endpoints.succeeded, endpoint)
         try:

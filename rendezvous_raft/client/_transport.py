@@ -37,8 +37,7 @@ from rendezvous_raft.client._connections import (
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
 from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
 from rendezvous_raft.client._pipeline import Item, Pipeline
-from rendezvous_raft.client._policy import Attempt, CallKind
-from rendezvous_raft.client._shards import MAP_KEY, Router
+from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind, Routes
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -109,7 +108,7 @@ class Transport:
     _files: WatchedFiles | None = None
     metadata: Metadata = ()
     """What a relay adds to each gRPC call. Set it before the first one."""
-    router: Router | None = None
+    router: Routes | None = None
     """Receives the maps that nodes send. Set it before the first call."""
 
     def __init__(

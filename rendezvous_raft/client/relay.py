@@ -19,8 +19,8 @@ from rendezvous_raft.client._answers import seconds_of
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.client._pipeline import hurry
-from rendezvous_raft.client._policy import Retries, RetryPolicy
-from rendezvous_raft.client._shards import ANY, MAP_KEY, Router, shard_named_by
+from rendezvous_raft.client._policy import ANY, MAP_KEY, Retries, RetryPolicy
+from rendezvous_raft.client._shards import Router, shard_named_by
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     Disconnected,
@@ -85,7 +85,7 @@ class Relay(AsyncClient):
         metadata: Metadata,
     ) -> None:
         super().__init__(router.home.endpoints.names, credentials=credentials)
-        self._router = self._transport.router = router
+        self._routes.home, self._routes.router = router.home, router
         self._transport.metadata = metadata
 
     async def send(

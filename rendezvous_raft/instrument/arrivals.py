@@ -14,14 +14,14 @@ from weakref import ref
 from rendezvous_raft.client import AsyncClient, Client, evidence
 from rendezvous_raft.client._calls import check_policy
 from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client._shards import Router
+from rendezvous_raft.client._policy import Routes
 from rendezvous_raft.client.arguments import OnMissing
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 
 _ids = IdFactory()
-_routers: list[ref[Router]] = []
+_routers: list[ref[Routes]] = []
 """Of the clients of the instrumentors, which will register the writes of new requests."""
 
 
@@ -42,7 +42,8 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
 def new_request() -> Session:
     """Returns the session of a request that begins here."""
     request_id = _ids.request_id()
-    if routers := [router for one in _routers if (router := one()) and router.map.version]:
+    known = (routes.router for one in _routers if (routes := one()))
+    if routers := [router for router in known if router and router.map.version]:
         newest = max(routers, key=lambda router: router.map.version)
         request_id = newest.place(request_id, *routers)
     return Session.private(request_id)
@@ -50,7 +51,7 @@ def new_request() -> Session:
 
 def use_shards_of(*clients: Client | AsyncClient) -> None:
     """Spreads the requests that begin here over the shards that these clients learn of."""
-    routers = [getattr(client, "_router", None) for client in clients]
+    routers = [getattr(client, "_routes", None) for client in clients]
     _routers[:] = [one for one in _routers if one()] + [ref(one) for one in routers if one]
 
 
