@@ -7,7 +7,7 @@ import enum
 import secrets
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias, get_type_hints
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, cast, get_type_hints
 
 import msgpack
 
@@ -110,8 +110,12 @@ class Result(NamedTuple):
 def encode(command: Command) -> bytes:
     """Returns a command as one msgpack array."""
     code = _ACTIONS.index(type(command.action))
-    encoded: bytes = msgpack.packb((code, *command[:-1], *command.action))
-    return encoded
+    return packed((code, *command[:-1], *command.action))
+
+
+def packed(plain: object) -> bytes:
+    """Returns a value in msgpack."""
+    return cast("bytes", msgpack.packb(plain))
 
 
 def decode(plain: object) -> Command:

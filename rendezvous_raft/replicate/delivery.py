@@ -13,7 +13,7 @@ import secrets
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from rendezvous_raft import errors, syncing
@@ -24,6 +24,7 @@ from rendezvous_raft.replicate.machine import DIGEST_BYTES, NO_ANSWER, UNCHECKED
 from rendezvous_raft.replicate.messages import (
     Answer,
     Refusal,
+    Spare,
     Unanswered,
     exchange,
     has_path,
@@ -77,6 +78,7 @@ class Delivery:
         self._changed = asyncio.Event()
         self._turn = asyncio.Lock()
         """The application gets one request at a time."""
+        self._spare = Spare()
         self._skipped = 0
         self._begin_life(0)
         self._metrics = metrics
@@ -313,8 +315,10 @@ class Delivery:
                 continue
             async with self._turn:
                 await self._check_app_index()
-                for _ in range(BATCH_MAX):
-                    if self.delivered < self._log.history.last:
+                with closing(self._spare):
+                    end = self.delivered + BATCH_MAX
+                    while self.delivered < (last := min(end, self._log.history.last)):
+                        self._spare.is_wanted = self.delivered + 1 < last
                         await self._deliver(self.delivered + 1)
                 await self._check_app_index()
 
@@ -344,6 +348,7 @@ class Delivery:
                 message,
                 timeout_s=self._config.app_timeout_s,
                 is_patient=not self._app.is_child,  # it cannot be killed, so it may still execute
+                spare=self._spare,
             )
         except OSError as error:
             raise self._failed_at(index, _why(error)) from None

@@ -10,14 +10,20 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-import msgpack
-
 from rendezvous_raft import errors
 from rendezvous_raft.consensus import ROWS_AT_ONCE, rest
 from rendezvous_raft.node.member import ClusterMember
 from rendezvous_raft.observability.metrics import ReplicaMetrics
 from rendezvous_raft.replicate.application import Application
-from rendezvous_raft.replicate.commands import TIMEOUT_S, Command, Log, Outcome, Result, Skip
+from rendezvous_raft.replicate.commands import (
+    TIMEOUT_S,
+    Command,
+    Log,
+    Outcome,
+    Result,
+    Skip,
+    packed,
+)
 from rendezvous_raft.replicate.delivery import REPORT_S, TICK_S, Delivery
 from rendezvous_raft.replicate.machine import KIND, History
 from rendezvous_raft.replicate.proxy import Proxy
@@ -147,7 +153,7 @@ class Interceptor(ClusterMember[History, Command, Result]):
         revision, digest = self._log.history.revision, hashlib.sha256()
         with closing(KIND.capture(self._log.history)) as capture:
             for count, row in enumerate(capture.rows(), 1):
-                digest.update(msgpack.packb(row))
+                digest.update(packed(row))
                 if count % ROWS_AT_ONCE == 0:
                     await rest()
         return revision, digest.hexdigest()

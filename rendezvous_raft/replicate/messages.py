@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -23,9 +25,11 @@ ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """An answer is in memory as a whole, because its digest and its key need it."""
 LINE_BYTES_MAX = 65_536
 """Of the first line and of each header, as in Python's `http.server`."""
+SPARE_S_MAX = 0.25
+"""Far less than the time after which servers close a silent connection."""
 _NOT_PASSED = frozenset(
-    b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection te trailer"
-    b" transfer-encoding upgrade expect"
+    b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection"
+    b" te trailer transfer-encoding upgrade expect"  # codespell:ignore
     b" rendezvous-index rendezvous-time rendezvous-seed rendezvous-read".split()
 )
 _GZIP = b"\x1f\x8b\x08"
@@ -97,8 +101,49 @@ def has_path(message: bytes, beginnings: Iterable[str]) -> bool:
     return message.startswith(tuple(map(str.encode, beginnings)), message.find(b" ") + 1)
 
 
+class Spare:
+    """A connection that is opened for the next request while the application executes one.
+
+    The application then gets that request as soon as it has answered. Close the spare before any
+    other exchange: a server with one thread waits on it.
+    """
+
+    def __init__(self) -> None:
+        self.is_wanted = False
+        self._protocol: ResponseHandler | None = None
+        self._opened_s = 0.0
+
+    async def open(self, address: Address) -> None:
+        """Connects, if that is wanted and quick."""
+        if self.is_wanted:
+            self._opened_s = time.monotonic()
+            with suppress(OSError):
+                async with asyncio.timeout(SPARE_S_MAX):
+                    self._protocol = await _connect(address)
+
+    def take(self) -> ResponseHandler | None:
+        """Returns the connection, unless the application may have given it up."""
+        protocol, is_fresh = self._protocol, time.monotonic() < self._opened_s + SPARE_S_MAX
+        if protocol is not None and protocol.is_connected() and is_fresh:
+            self._protocol = None
+            return protocol
+        self.close()
+        return None
+
+    def close(self) -> None:
+        """Closes the connection, if there is one."""
+        if self._protocol is not None:
+            self._protocol.close()
+            self._protocol = None
+
+
 async def exchange(
-    address: Address, message: bytes, *, timeout_s: float, is_patient: bool = False
+    address: Address,
+    message: bytes,
+    *,
+    timeout_s: float,
+    is_patient: bool = False,
+    spare: Spare | None = None,
 ) -> Answer:
     """Sends a request once, on a new connection, and returns the answer.
 
@@ -107,27 +152,30 @@ async def exchange(
         message: from `stamped`.
         timeout_s: time for the head of the answer, and again for its body.
         is_patient: waits for the head as long as the connection is open.
+        spare: may have the connection, and gets the next one.
 
     Raises:
         Unanswered: see there.
         OSError: no connection was made, or the time is over.
     """
-    loop = asyncio.get_running_loop()
     is_head = message.startswith(b"HEAD ")
-    protocol = ResponseHandler(loop)
-    protocol.set_response_params(
-        skip_payload=is_head,
-        read_until_eof=True,
-        auto_decompress=False,
-        max_line_size=LINE_BYTES_MAX,
-        max_field_size=LINE_BYTES_MAX,
-    )
+    protocol = spare.take() if spare else None
     try:
         async with asyncio.timeout(None if is_patient else timeout_s):
-            transport, _ = await loop.create_connection(
-                lambda: protocol, address.host, address.port
+            if protocol is None:
+                protocol = await _connect(address)
+            if protocol.transport is None:
+                raise Unanswered("the connection was closed at once")
+            protocol.set_response_params(
+                skip_payload=is_head,
+                read_until_eof=True,
+                auto_decompress=False,
+                max_line_size=LINE_BYTES_MAX,
+                max_field_size=LINE_BYTES_MAX,
             )
-            transport.write(message)
+            protocol.transport.write(message)
+            if spare:
+                await spare.open(address)
             head, payload = await protocol.read()
             while head.code < 200:
                 head, payload = await protocol.read()
@@ -139,11 +187,19 @@ async def exchange(
     except Refusal as refusal:
         return refusal.answer
     finally:
-        if protocol.transport is not None:
+        if protocol is not None and protocol.transport is not None:
             protocol.transport.abort()
     length = None if is_head or head.code in {204, 304} else len(body)
     reason = head.reason.encode(errors="surrogateescape")
     return Answer(head.code, reason, header_lines(head.raw_headers, length), body)
+
+
+async def _connect(address: Address) -> ResponseHandler:
+    loop = asyncio.get_running_loop()
+    _, protocol = await loop.create_connection(
+        lambda: ResponseHandler(loop), address.host, address.port
+    )
+    return protocol
 
 
 async def _read(payload: StreamReader, timeout_s: float, *, has_length: bool) -> bytes:

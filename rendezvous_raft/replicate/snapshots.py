@@ -18,7 +18,7 @@ from typing import IO
 import msgpack
 
 from rendezvous_raft.replicate.application import Application, Stuck
-from rendezvous_raft.replicate.commands import PART_BYTES
+from rendezvous_raft.replicate.commands import PART_BYTES, packed
 from rendezvous_raft.replicate.messages import Answer
 from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
 
@@ -62,7 +62,7 @@ async def save(
     Raises:
         Broken, OSError: the command failed, or the files cannot be copied.
     """
-    header = msgpack.packb((config.snapshot_directory, list(answers.by_index.items())))
+    header = packed((config.snapshot_directory, list(answers.by_index.items())))
     with open(file.fileno(), "wb", closefd=False) as out:  # noqa: ASYNC230
         out.write(len(header).to_bytes(8) + header)
     if config.snapshot_directory:

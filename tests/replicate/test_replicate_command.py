@@ -53,6 +53,7 @@ def is_dead(pid):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+@pytest.mark.timeout(180)  # it starts three rounds of Python processes, one after the other
 async def test_dev_survives_a_killed_interceptor(tmp_path):
     flags = ("--dev", "3", "--base-port", "0", "--json", "--data-dir", str(tmp_path))
     async with rendezvous("replicate", *flags, "--", *APP, "child") as dev:

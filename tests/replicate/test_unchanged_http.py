@@ -40,13 +40,13 @@ async def replica(tmp_path):
 
 async def test_requests_arrive_unchanged(replica, seed):
     targets = [b"//a//b/", b"/a/../b/./c", b"/%2f%2F%7e%41%zz%", b"/?", b"/a?b=c+d&b=%20;e#f"]
-    targets += [b"/caf%C3%a9", b"/a[1]|{b}^", b"http://app/absolute", b"/" + b"x" * 20_000]
+    targets += [b"/ros%C3%a9", b"/a[1]|{b}^", b"http://app/absolute", b"/" + b"x" * 20_000]
     same = [
         *(b"GET %b HTTP/1.1\r\nHost: app\r\n\r\n" % target for target in targets),
         b"OPTIONS * HTTP/1.1\r\nHost: app\r\n\r\n",
         b"GET /old HTTP/1.0\r\n\r\n",
         b"POST /none HTTP/1.1\r\nHost: app\r\n\r\n",
-        b"GET / HTTP/1.1\r\nhOST: app\r\nA: 1\r\nB: \r\na: 2\r\nA: 1\r\nC: caf\xe9\r\n\r\n",
+        b"GET / HTTP/1.1\r\nhOST: app\r\nA: 1\r\nB: \r\na: 2\r\nA: 1\r\nC: ros\xe9\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: app\r\nCookie: " + b"c" * 20_000 + b"\r\nCookie: d\r\n\r\n",
         b"DELETE / HTTP/1.1\r\nHost: app\r\n" + sized(BINARY),
         b"PUT / HTTP/1.1\r\nHost: app\r\nContent-Encoding: gzip\r\n" + sized(ZIPPED),
@@ -68,7 +68,7 @@ async def test_requests_arrive_unchanged(replica, seed):
 async def test_answers_arrive_unchanged(replica):
     same = [
         b"200 OK\r\n" + sized(BINARY),
-        b"200 OK\r\nSet-Cookie: a=1\r\nx-low: caf\xe9\r\nSet-Cookie: b=2, c\r\n" + sized(b""),
+        b"200 OK\r\nSet-Cookie: a=1\r\nx-low: ros\xe9\r\nSet-Cookie: b=2, c\r\n" + sized(b""),
         b"200 OK\r\nContent-Encoding: gzip\r\n" + sized(ZIPPED),
         b"302 Found\r\nLocation: /insert\r\n" + sized(b"moved"),
         b"204 No Content\r\n\r\n",
@@ -137,3 +137,16 @@ async def test_streams_and_huge_answers_are_refused_and_the_service_goes_on(repl
         reply = await replica.call("POST /raw", answer)
         assert (reply.status, reply.header("Rendezvous-Error")) == (502, code)
     assert (await replica.call("POST /insert", b"a")).body == b"1"
+
+
+async def test_queued_requests_get_connections_ahead_that_block_no_read(replica, monkeypatch):
+    taken, take = [], messages.Spare.take
+    monkeypatch.setattr(messages, "SPARE_S_MAX", 60)
+    monkeypatch.setattr(messages.Spare, "take", lambda own: taken.append(take(own)) or taken[-1])
+    writes = [replica.call("POST /insert", b"a") for _ in range(80)]
+    reads = [replica.call("GET /lines", Rendezvous_Read="linearizable") for _ in range(5)]
+    replies = await asyncio.gather(*writes[:9], replica.call("POST /raise"), *reads, *writes[9:])
+    assert sorted(reply.status for reply in replies) == [200] * 85 + [502]
+    assert replica.lines == [b"a"] * 80
+    assert any(one is not None for one in taken)
+    assert await replica.metric("app_restarts_total") == 0
