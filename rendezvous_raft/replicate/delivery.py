@@ -135,6 +135,7 @@ class Delivery:
                 await self._turn.acquire()
         except TimeoutError:
             raise Refusal(503, "busy", "the application is busy; retry the read") from None
+        pid = self._app.pid
         try:
             self.check_serving()
             if self.delivered < index_min:
@@ -145,12 +146,16 @@ class Delivery:
             await self._check_app_index()
             return await exchange(address, message, timeout_s=self._config.app_timeout_s), index
         except Unanswered:
-            raise _no_answer() from None
+            pass
         except (Broken, OSError) as error:
             self._failure = f"the application did not answer a read: {_why(error)}"
             raise Refusal(503, "out_of_service", self._failure) from None
         finally:
             self._turn.release()
+        await asyncio.sleep(DYING_S)
+        if self.problem or self._app.ending() or self._app.pid != pid:
+            raise Refusal(503, "out_of_service", "the application died; retry the read")
+        raise _no_answer()
 
     def history_changed(self, *_: object) -> None:
         """Wakes the delivery. The engine calls it, before anybody else sees the change."""

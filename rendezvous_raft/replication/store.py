@@ -30,8 +30,8 @@ class MetadataStore(MachineKind[StateMachine, Command, Applied]):
     name = METADATA_STORE
     command_version = codec.COMMAND_VERSION
     # Without a method in between, because these run for every command.
-    encode_command = staticmethod(codec.encode_command)
-    decode_command = staticmethod(codec.command_from)
+    encode_command = staticmethod(codec.encode_command)  # pyright: ignore[reportAssignmentType]
+    decode_command = staticmethod(codec.command_from)  # pyright: ignore[reportAssignmentType]
 
     def empty(self) -> StateMachine:
         """Returns a store without requests."""

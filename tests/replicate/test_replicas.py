@@ -280,3 +280,9 @@ async def test_an_application_that_others_start(tmp_path):
                 assert (await only.call("POST /insert", b"c")).body == b"3"
         finally:
             await only.stop()
+
+
+async def test_a_read_whose_application_dies_can_be_sent_elsewhere(tmp_path):
+    async with running(tmp_path, count=1, reads="local") as (only,):
+        assert (await only.call("GET /raise")).status == 502
+        assert (await only.call("GET /crash")).status == 503
