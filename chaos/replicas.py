@@ -141,10 +141,10 @@ async def kill(directory: Path, *, seed: int, kills: int, say: Callable[[str], N
                 began_s = time.monotonic()
                 await _cause(event, cluster, rng)
                 await _all_serve(cluster)
+                outcome.facts[event] = events[:number].count(event)
                 took_s = time.monotonic() - began_s
                 say(f"{number} of {len(events)}: {event}; all serve after {took_s:.1f} s")
 
-        outcome.facts |= Counter(events)
         await _run(cluster, load, outcome, work, clients=12, pause_s=0.2)
     return outcome
 
