@@ -23,6 +23,9 @@ from rendezvous_raft.shims.sql import AsyncSqlShim
 
 STORE = "postgres"
 POSTS_PER_S = 10.0
+DRAFT_AGES_S = (0.1, 0.2, 0.3)
+"""The pause between the two writes of each request in a round of `keep_writing`."""
+ROUND_PAUSE_S = 0.2
 WAIT_S = 10.0
 SCOPES = (STORAGE, "")
 """Readers take turns in waiting for one service and for all."""
@@ -76,27 +79,40 @@ class Users:
         The message of compose-post names the branch of its post itself. These readers have only the
         context that the shim has left.
         """
-        store = self.network.store
-        shim = AsyncSqlShim(writer, STORAGE, regions=store.regions)
-        for number in itertools.count(1):
-            post_id, called_s, outcome = f"direct-{number}", time.monotonic(), Outcome.UNKNOWN
+        shim = AsyncSqlShim(writer, STORAGE, regions=self.network.store.regions)
+
+        async def write_and_read(post_id: str, pause_s: float) -> None:
+            called_s, outcome = time.monotonic(), Outcome.UNKNOWN
             with suppress(*DATASTORE_ERRORS):
                 try:
-                    context = await self._write(writer, shim, post_id)
+                    context = await self._write(writer, shim, post_id, pause_s)
                     self._contexts[post_id], outcome = context, Outcome.ACKNOWLEDGED
                 finally:
                     self._history.record(
                         Written(store=STORE, key=post_id, called_s=called_s, outcome=outcome)
                     )
                 await self._read(reader, post_id, context, WAIT_S, final=False)
-            await asyncio.sleep(1 / POSTS_PER_S)
 
-    async def _write(self, client: AsyncClient, shim: AsyncSqlShim, post_id: str) -> str:
-        """Writes a post in a new request, and returns the context after the commit."""
+        for number in itertools.count(1):
+            async with asyncio.TaskGroup() as group:
+                for pause_s in DRAFT_AGES_S:
+                    group.create_task(write_and_read(f"direct-{number}-{pause_s}", pause_s))
+            await asyncio.sleep(ROUND_PAUSE_S)
+
+    async def _write(
+        self, client: AsyncClient, shim: AsyncSqlShim, post_id: str, pause_s: float
+    ) -> str:
+        """Writes a draft and then the post in a new request, and returns its context.
+
+        In a slow cluster, the second registration has to wait for the first.
+        """
         store = self.network.store
         primary = await asyncpg.connect(store.url(store.writer_region))
         try:
             with client.request() as request:
+                async with shim.tagged(primary):
+                    await primary.execute(store.write_post, f"draft-{post_id}", b"")
+                await asyncio.sleep(pause_s)
                 async with shim.tagged(primary):
                     await primary.execute(store.write_post, post_id, b"")
                 return request.context.encode()
