@@ -331,6 +331,8 @@ def line_of(command: c.Command) -> str:
             return join_words("announce", *map(" ".join, command.names))
         case c.ForgetNames():
             return join_words("forget", command.service, command.region)
+        case c.PutShard() | c.SetShardNote() | c.CopyShardMap() | c.SealShard() | c.AdoptPart():
+            raise TypeError("the model has no shards")
 
 
 def write_branch(branch: Branch) -> str:

@@ -65,6 +65,8 @@ class Reference:
                 return r.RequestsExpired(0, evicted, more=bool(evicted))
             case c.BeginPast() | c.LookUpBranches() | c.AnnounceNames() | c.ForgetNames():
                 return self._remember(command)
+            case c.PutShard() | c.SetShardNote() | c.CopyShardMap() | c.SealShard() | c.AdoptPart():
+                raise TypeError("the model has no shards")
         return self._change_lease(command)
 
     def _remember(

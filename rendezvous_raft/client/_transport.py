@@ -326,8 +326,8 @@ class SyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
-            response, ended = stub.with_call(call.request, timeout=timeout_s)
-        self._note_shards(call, attempt, ended)
+            response, sent = stub.with_call(call.request, timeout=timeout_s)
+        self._note_shards(call, attempt, sent)
         return response
 
     def stream(

@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING, Any
 from rendezvous_raft.client import _calls
 from rendezvous_raft.client._answers import seconds_of
 from rendezvous_raft.client._async_client import AsyncClient
+from rendezvous_raft.client._connections import Metadata
 from rendezvous_raft.client._errors import error_from_failure
+from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client._pipeline import hurry
 from rendezvous_raft.client._policy import ANY, MAP_KEY, Retries, RetryPolicy
 from rendezvous_raft.client._shards import Router, shard_named_by
@@ -32,12 +34,13 @@ from rendezvous_raft.errors import (
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from rendezvous_raft.client._connections import Metadata
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 __all__ = [
     "ANY",
     "MAP_KEY",
+    "IdFactory",
+    "Metadata",
     "OneRound",
     "Relay",
     "Router",

@@ -68,8 +68,8 @@ class Shards:
         """Subscribes and closes until it is cancelled."""
         while True:
             async with asyncio.TaskGroup() as group:
-                parts = (*self.subscribers.values(), *self.closers.values())
-                tasks = [group.create_task(part.run()) for part in parts]
+                tasks = [group.create_task(one.run()) for one in self.subscribers.values()]
+                tasks += [group.create_task(one.run()) for one in self.closers.values()]
                 names = await self._other_names()
                 for task in tasks:
                     task.cancel()
