@@ -133,10 +133,24 @@ async def ask_shards(session: Session) -> dict[str, tuple[MemberAnswer, ...]]:
 
 
 async def shards_at(session: Session) -> tuple[Shard, ...]:
-    """Returns the shards, or none for a single cluster. Needs no leader and no home shard."""
+    """Returns the shards, or none for a single cluster. Needs no leader and no home shard.
+
+    Raises:
+        InvalidArgument: A gateway has answered. Its map does not say where the shards are.
+    """
+    shards = await _mapped_shards(session)
+    if shards and not any(shard.addresses for shard in shards):
+        raise InvalidArgument.for_field(
+            "endpoints", "this is a gateway, which does not name the nodes of shards; call a node"
+        )
+    return shards
+
+
+async def _mapped_shards(session: Session) -> tuple[Shard, ...]:
     async with session.connect(session.endpoints) as client:
         found = await client.shard_map(timeout=ASK_TIMEOUT_S * len(session.endpoint_list))
-    if home := found.get(HOME):  # the copies of other shards may be stale
+    home = found.get(HOME)
+    if home and home.addresses:  # the copies of other shards may be stale
         with suppress(RendezvousError):
             async with session.connect(",".join(home.addresses)) as client:
                 newer = await client.shard_map(timeout=ASK_TIMEOUT_S)
@@ -255,8 +269,11 @@ async def report_of_all_nodes(
     does not is part of the result, with its problem.
     """
     if (name := shard_of(description.request_id)) != HOME:
-        owners = {shard.name: session_for(session, shard) for shard in await shards_at(session)}
-        session = owners.get(name) or owners.get(HOME, session)
+        shards = {shard.name: shard for shard in await _mapped_shards(session)}
+        if owner := shards.get(name) or shards.get(HOME):
+            if not owner.addresses:  # a gateway has answered
+                return RequestReport.of_one_node(description)
+            session = session_for(session, owner)
     members = await ask_members(session)
     others = [member for member in members if not member.name or member.name != description.node]
 

@@ -11,11 +11,13 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+from click.testing import CliRunner
 from google.protobuf.duration_pb2 import Duration
-from routing_world import failure_of, metric, page, registration, until, waits_at
+from routing_world import failure_of, id_in, metric, page, registration, until, waits_at
 
 from rendezvous_raft import InvalidArgument, SubscriptionEventKind
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.cli.app import app
 from rendezvous_raft.config import ConfigError
 from rendezvous_raft.server.gateway.batching import BUSY_CALLS_MIN, Batching
 from rendezvous_raft.server.gateway.settings import GatewayConfig
@@ -52,6 +54,26 @@ async def test_only_a_busy_gateway_holds_calls_back_and_they_leave_in_order(monk
         one.cancel()
     await asyncio.wait(calls)
     assert batching.in_progress == 0
+
+
+async def test_commands_for_all_shards_do_not_pass_over_those_behind_a_gateway(world, tmp_path):
+    home, _ = await world.shards("s2")
+    gateway = await world.gateway(home)
+    await world.stub(gateway).RegisterBranch(registration(request_id := id_in("s2")))
+
+    def command(*words):
+        words += ("--endpoints", gateway.grpc_address, "-o", "json")
+        return asyncio.to_thread(CliRunner().invoke, app, words)
+
+    for words in (
+        ("check", "health"),
+        ("cluster", "status"),
+        ("snapshot", "save", str(tmp_path / "backup")),
+    ):
+        result = await command(*words)
+        assert (result.exit_code, "this is a gateway" in result.output) == (2, True), result.output
+    shown = json.loads((await command("request", "show", request_id, "--all-nodes")).stdout)
+    assert shown["request_id"] == request_id
 
 
 async def test_an_idempotency_key_gives_the_ids_that_a_node_gives(world):
