@@ -107,7 +107,8 @@ def _wanted(policy: Policy, shards: Shards) -> Decision:
         if len(shards.loads) >= policy.maximum:
             return Decision(None, "joining or draining shards take up the maximum")
         name = f"{PREFIX}{1 + max(map(_number, shards.names), default=0)}"
-        return Decision(Step("add", name), f"the load needs {needed}")
+        cause = "the minimum is" if needed == policy.minimum else "the load needs"
+        return Decision(Step("add", name), f"{cause} {needed}")
     if shards.silent:
         return Decision(None, f"metrics are missing for {', '.join(shards.silent)}")
     if has_spare(policy, shards):

@@ -73,6 +73,12 @@ def test_noise_within_the_hysteresis_never_reverses_a_step(load, noise, count):
     assert 1 <= len(names) <= POLICY.maximum
 
 
+@pytest.mark.parametrize(("load", "reason"), [(0, "the minimum is 2"), (250, "the load needs 3")])
+def test_an_added_shard_has_its_real_reason(load, reason):
+    shards = Shards({"home": load}, ["home"], ["home"])
+    assert decide(replace(POLICY, minimum=2), shards, rested_s=math.inf, spare_s=0).reason == reason
+
+
 def test_the_ceilings_are_read_as_written(tmp_path):
     (file := tmp_path / "c.toml").write_text(Ceilings(9_000.2, monitor=7).as_toml(), "utf-8")
     assert Ceilings.read(file) == Ceilings(shard=9_000, gateway=None, monitor=7)
