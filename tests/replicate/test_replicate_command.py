@@ -86,6 +86,19 @@ async def test_dev_survives_a_killed_interceptor(tmp_path):
         await until(lambda: all(map(is_dead, pids)))
 
 
+@pytest.mark.timeout(180)  # it starts five Python processes, one after the other
+async def test_the_commands_that_ask_for_shards_work_on_replicas(tmp_path):
+    flags = ("--dev", "1", "--base-port", "0", "--data-dir", str(tmp_path))
+    async with rendezvous("replicate", *flags, "--", *APP) as dev:
+        hint = (await line_with(dev.stderr, "try: rendezvous")).split()[2:]
+        backup = ("snapshot", "save", str(tmp_path / "backup"))
+        for arguments in (hint[:2], ("check", "health"), backup):
+            async with rendezvous(*arguments, *hint[2:]) as command:
+                _, errors = await command.communicate()
+                assert command.returncode == 0, errors
+    assert (tmp_path / "backup").exists()
+
+
 async def test_dev_says_why_the_command_does_not_start():
     flags = ("--dev", "1", "--base-port", "0")
     async with rendezvous("replicate", *flags, "--", "sh", "-c", "echo no module; exit 7") as dev:

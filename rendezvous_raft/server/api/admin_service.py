@@ -54,6 +54,9 @@ def rpcs(
     """
     service = AdminService(node, store, checks, version=version)
     call_s = node.limits.call_timeout_ms_max / 1000
+    shards = shard_service.rpcs(service.metadata_store, call_s)
+    if store is None:
+        shards["GetShardMap"] = Rpc(_no_shards, call_s)
     return {
         "GetClusterStatus": Rpc(service.get_cluster_status, call_s),
         "GetDigest": Rpc(service.get_digest, call_s),
@@ -65,7 +68,7 @@ def rpcs(
         "RemoveMember": Rpc(service.remove_member, call_s),
         "ListServices": Rpc(service.list_services, call_s),
         "ForgetService": Rpc(service.forget_service, call_s),
-        **shard_service.rpcs(service.metadata_store, call_s),
+        **shards,
     }
 
 
@@ -203,6 +206,12 @@ class AdminService:
             deadline_s=call.deadline_s,
         )
         return pb.ForgetServiceResponse(regions=regions)
+
+
+async def _no_shards(request: pb.GetShardMapRequest, call: Call) -> pb.GetShardMapResponse:
+    """Returns the map of a single cluster. Status, health and backups begin with this call."""
+    del request, call
+    return pb.GetShardMapResponse()
 
 
 async def _write_in_time(call: Call, answer: pb.SaveSnapshotResponse) -> None:
