@@ -290,7 +290,7 @@ def warn_of_risks(config: NodeConfig) -> None:
     if config.authorization is None:
         logger.warning(
             "authorization_not_set",
-            consequence="every client may close any branch and change the cluster",
+            consequence="every gRPC client may make any call, even one that changes the cluster",
             next="set authorization to enforce, audit or off; see docs/security.md",
         )
     if config.members and not config.has_raft_tls:
