@@ -23,13 +23,14 @@ from rendezvous_raft.core.commands import (
 )
 from rendezvous_raft.core.model import State
 from rendezvous_raft.core.shards import owns
+from rendezvous_raft.errors import BranchNotFound
 from rendezvous_raft.node.admission import Admission, become_fresh, identity_for
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.node.writes import Writes
 from rendezvous_raft.shard_map import HOME, Shard, ShardMap
-from rendezvous_raft.types import identity_text
+from rendezvous_raft.types import BranchId, identity_text
 
 _NO_SHARDS = ShardMap()
 
@@ -81,6 +82,18 @@ class Shards:
         """Raises `WrongShard` unless this node answers for a request."""
         if not owns(self._replicator.state.state.sharding, request_id):
             raise wrong_shard(request_id)
+
+    def check_close(self, request_id: str, branch_id: str) -> None:
+        """Refuses a close that names a request of another shard, or not that of its branch.
+
+        Two shards can hold the same chosen branch id. After a hand-over, one of them is left.
+        """
+        self.refuse_foreign(request_id)
+        branch = self._replicator.state.state.branches.get(BranchId(branch_id))
+        if branch is not None and branch.request_id != request_id:
+            raise BranchNotFound(
+                f"branch {branch_id} belongs to another request; nothing was changed"
+            )
 
     def refuse_when_sealed(self) -> None:
         """Raises `WrongShard` on a sealed shard."""

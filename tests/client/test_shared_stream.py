@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from concurrent.futures import Future
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -21,7 +22,8 @@ from rendezvous_raft.shims.tracking import WriteTracker, confirm_writes
 
 @pytest.fixture(params=[AsyncClient, Client])
 async def client(request, node, brisk):
-    client = request.param(node.address, retry=brisk)
+    # On a busy machine, an attempt that timed out would be sent again, and counted twice.
+    client = request.param(node.address, retry=replace(brisk, attempt_s_max=60), timeout=60)
     yield client
     await close(client)
 

@@ -59,5 +59,6 @@ def test_a_long_history_agrees_with_the_model(seed: int) -> None:
         if number % 100 == 0:
             assert check_basic(machine.state) == [], f"command {number} of seed {seed}"
     # A test that passes by doing nothing is a fault: every answer must have been given.
-    wanted = {*CloseOutcome, *Reason} - {Reason.LIMIT}
+    of_shards = {Reason.WRONG_SHARD, Reason.SHARDS_CHANGED, Reason.SHARDS_REFUSED}  # tests/shards
+    wanted = {*CloseOutcome, *Reason} - {Reason.LIMIT} - of_shards
     assert {answer for answer in wanted if said[answer] == 0} == set(), f"seed {seed}"

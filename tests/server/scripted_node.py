@@ -147,7 +147,7 @@ class ScriptedNode:
             name=HOME,
             map=ShardMap(),
             identity_for=lambda _request_id: self.cluster_identity,
-            refuse_foreign=lambda _request_id: None,
+            check_close=lambda _request_id, _branch_id: None,
         )
         self.clock = ManualClock()
         self.ids = CountingIds()

@@ -172,6 +172,8 @@ async def test_a_branch_id_that_two_shards_have_grants_nothing(world):
     own_seen = await home.register("own", "chosen")
     await world.admin.retire("s2")
     assert await home.verdict(request_id, seen) == "forgotten"
+    with pytest.raises(errors.BranchNotFound, match="another request"):
+        await home.close("chosen", request_id=request_id)
     assert await home.verdict("own", own_seen) == "blocked"
 
 

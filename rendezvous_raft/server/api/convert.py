@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
-from rendezvous_raft.errors import InvalidArgument, LimitExceeded, RendezvousError, WrongShard
+from rendezvous_raft.errors import (
+    BranchNotFound,
+    InvalidArgument,
+    LimitExceeded,
+    RendezvousError,
+    WrongShard,
+)
 from rendezvous_raft.limits import (
     BRANCHES_PER_CALL_MAX,
     LOCATOR_BYTES_MAX,
@@ -249,7 +255,7 @@ def branches_closing(
     limits: NodeLimits,
     *,
     may_delay: bool = False,
-    refuse_foreign: Callable[[str], None] = lambda _request_id: None,
+    check_close: Callable[[str, str], None] = lambda _request_id, _branch_id: None,
 ) -> tuple[BranchClosing, dict[int, RendezvousError]]:
     """Converts several closes (W5).
 
@@ -264,9 +270,9 @@ def branches_closing(
     for index, spec in enumerate(request.closes[:]):
         try:
             if spec.request_id:
-                refuse_foreign(spec.request_id)
+                check_close(spec.request_id, spec.branch_id)
             closes.append(_close(spec, f"closes[{index}]"))
-        except (InvalidArgument, WrongShard) as fault:
+        except (InvalidArgument, WrongShard, BranchNotFound) as fault:
             faults[index] = fault
     patience_s = _await_in_write_s(request, limits)
     return BranchClosing(tuple(closes), patience_s, may_delay=may_delay), faults

@@ -175,7 +175,7 @@ class MetadataService:
         """Closes a branch in one region or in all (W4)."""
         closing = convert.branch_closing(request, self._node.limits)
         if request.close.request_id:
-            self._node.shards.refuse_foreign(request.close.request_id)
+            self._node.shards.check_close(request.close.request_id, request.close.branch_id)
         result, at, refusals = await close_as_permitted(self._node, closing, call, call.deadline_s)
         error = refusals.get(0) or close_error(closing.closes[0], result.outcomes[0], at)
         if error is not None:
@@ -192,7 +192,7 @@ class MetadataService:
             request,
             self._node.limits,
             may_delay=call.may_delay,
-            refuse_foreign=self._node.shards.refuse_foreign,
+            check_close=self._node.shards.check_close,
         )
         # Without a command, there is no revision that covers the writes before this call.
         at, result = Revision(0), BranchesClosed(())
