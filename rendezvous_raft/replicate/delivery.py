@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft import errors, syncing
 from rendezvous_raft.replicate import snapshots
-from rendezvous_raft.replicate.application import STOP_S, Application, Broken, Stuck
+from rendezvous_raft.replicate.application import CANNOT_START, STOP_S, Application, Broken, Stuck
 from rendezvous_raft.replicate.commands import PART_BYTES, Log, Report, Reset, Snapshot
 from rendezvous_raft.replicate.machine import DIGEST_BYTES, NO_ANSWER, UNCHECKED, Request, differ
 from rendezvous_raft.replicate.messages import (
@@ -244,6 +244,11 @@ class Delivery:
                 self._begin_life(index)
                 return
             await app.stop()
+        elif app.is_child and not self._distrust.exists() and any(config.app_dir.glob("*")):
+            raise Stuck(
+                f"{CANNOT_START}: {config.app_dir} has files, which each start would delete."
+                " Move them to app_template, or choose another data_dir"
+            )
         history = self._log.history
         index, parts = history.snapshot_index, history.snapshot
         if not app.is_child and not index and history.last and self._distrust.exists():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import shutil
 import signal
 import sys
 from contextlib import asynccontextmanager
@@ -208,6 +209,18 @@ async def test_an_operator_skips_a_request_that_crashes_every_replica(tmp_path):
         await b.serves()
         await insert(b, b"b")
         await all_have(replicas, [b"a", b"b"])
+
+
+async def test_files_that_were_there_before_the_replica_are_not_deleted(tmp_path):
+    async with running(tmp_path, 1) as (replica,):
+        await replica.stop()
+        shutil.rmtree(replica.config.directory)
+        replica.config.app_dir.mkdir(parents=True)
+        (source := replica.config.app_dir / "main.py").write_text("the only copy")
+        await replica.start()
+        await until(lambda: not replica.problem or "has files" in replica.problem)
+        assert "has files" in replica.problem
+        assert source.read_text() == "the only copy"
 
 
 async def test_without_snapshots_writes_end_at_the_limit(tmp_path):
