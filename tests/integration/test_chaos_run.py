@@ -133,8 +133,8 @@ def test_the_list_has_every_scenario_and_fault() -> None:
     command = [sys.executable, "-m", "chaos", "list"]
     text = subprocess.run(command, cwd=harness.ROOT, capture_output=True, text=True, check=True)
     listed = {line.split()[0] for line in text.stdout.splitlines() if line.startswith("  ")}
-    standard = scenario.load("standard")
-    faults = {fault.name for fault in standard.faults_of(standard.new_workloads())}
+    scenarios = map(scenario.load, scenario.names())
+    faults = {fault.name for one in scenarios for fault in one.faults_of(one.new_workloads())}
     assert listed == faults | set(scenario.names())
     assert faults > set(BY_NAME)
     readme = (harness.ROOT / "chaos/README.md").read_text()
