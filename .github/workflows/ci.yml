@@ -50,3 +50,4 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run
+      - run: scripts/test --slow -m long

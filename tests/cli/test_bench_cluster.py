@@ -57,6 +57,7 @@ def test_path_with_enforced_roles(bench, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
     monkeypatch.setattr(ceilings, "BACKLOG", 200)
     monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
@@ -145,6 +146,7 @@ def test_a_missing_program_is_named_first(invoke: Invoke, tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_social(bench):
     if not (shutil.which("rabbitmq-server") or Path("/usr/lib/rabbitmq/bin").exists()):
         pytest.skip("rabbitmq-server is not installed")

@@ -165,6 +165,7 @@ def test_a_second_up_changes_nothing_and_down_leaves_nothing(
     assert run("status", config).exit_code == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", range(CRASHES))
 def test_a_crash_at_any_call_leaves_nothing_behind(
     number: int, config: Path, session: boto3.Session, seed: int

@@ -27,6 +27,7 @@ from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
     pytest.mark.timeout(300),
 ]

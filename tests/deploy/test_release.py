@@ -95,6 +95,7 @@ def test_the_bill_lists_packages_with_versions_and_licenses(checkout: Path, tmp_
     assert found["licenses"]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_demo_runs_from_a_git_url_after_the_command_that_it_recommends(
     checkout: Path, tmp_path: Path

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("fault", ["store", "region"])
@@ -23,6 +23,7 @@ def test_no_read_is_stale_although_something_fails(tmp_path: Path, fault: str) -
     command = (
         *(sys.executable, "-m", "rendezvous_raft", "bench", "post-notification"),
         *("-ps", "redis", "-ns", "redis-stream", "--posts", "40", "--rate", "100"),
+        *("--lag-median-ms", "1000"),  # on a busy machine, readers come late
         *("--fault", fault, "--output-dir", "results"),
     )
     done = subprocess.run(

@@ -11,6 +11,7 @@ from chaos import hostile
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
     pytest.mark.timeout(180),
 ]

@@ -26,6 +26,7 @@ main()
 """A node whose waits ignore global branches."""
 
 
+@pytest.mark.long
 async def test_a_short_run_loses_nothing(tmp_path: Path, seed: int) -> None:
     plan = kill.KillPlan(seed=seed, data_dir=tmp_path, kills=2, all_kills=1)
     said: list[str] = []

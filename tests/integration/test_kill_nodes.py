@@ -119,8 +119,8 @@ async def check_ledger(endpoints: list[str], ledger: Ledger) -> None:
     "victim",
     [
         "leader",
-        pytest.param("follower", marks=pytest.mark.slow),
-        pytest.param("all", marks=pytest.mark.slow),
+        pytest.param("follower", marks=[pytest.mark.slow, pytest.mark.long]),
+        pytest.param("all", marks=[pytest.mark.slow, pytest.mark.long]),
     ],
 )
 async def test_sigkill_under_load_loses_nothing(victim: str, tmp_path: Path, seed: int) -> None:

@@ -18,6 +18,7 @@ _LOG = logging.getLogger(__name__)
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(300)  # it only computes, and other programs may use the processors too
 @pytest.mark.parametrize(
     ("plant", "kind", "seeds"), ALL_PLANTS, ids=[plant.__name__ for plant, _, _ in ALL_PLANTS]
