@@ -178,7 +178,7 @@ class Transport:
             raise
 
     def _note_shards(self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: object) -> None:
-        """Gives the router the map that has come with the answer to a unary write."""
+        """Gives the router the map from the answer to a unary write."""
         if call.method.is_write and self.router is not None:
             found = dict(cast("FailedCall", ended).trailing_metadata() or ()).get(MAP_KEY, b"")
             if isinstance(found, bytes):

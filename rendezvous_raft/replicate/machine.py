@@ -1,6 +1,6 @@
 """The replicated state: the requests in their order, and what the replicas agree on about them.
 
-It is equal on all replicas, and does not depend on how far the local application has come.
+It is equal on all replicas, and does not depend on the progress of the local application.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ PASSING = {
         "write2": replace(GOOD["write"], key="q", outcome=Outcome.UNKNOWN),
         "final2": replace(GOOD["final"], key="q", copies=0),
     },
-    "a failover loses a write, and its wait goes on": SECOND_POST | {"fault": {"loses_data": True}},
+    "a failover loses a write, and its wait blocks": SECOND_POST | {"fault": {"loses_data": True}},
     "a fault delays a wait": {"slow": wait(ended_s=21)},
     "a stall of the harness delays a wait": {
         "slow": wait(ended_s=30),
@@ -154,9 +154,9 @@ FAILING = {
         "social",
         ONCE,
     ),
-    "a wait for data that arrived goes on": ({"final": {"granted": False}}, "social", LIVE),
-    "a wait goes on long after a fault": ({"slow": wait(ended_s=23)}, "api", LIVE),
-    "a wait goes on until the next fault": (
+    "a wait for data that arrived blocks": ({"final": {"granted": False}}, "social", LIVE),
+    "a wait blocks long after a fault": ({"slow": wait(ended_s=23)}, "api", LIVE),
+    "a wait blocks until the next fault": (
         {"slow": wait(ended_s=23), "fault": {"at_s": 20}, "undone": {"at_s": 30}},
         "api",
         LIVE,

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 Step = dict[str, Any]
-"""Has `step`, `post`, `began_s` and `ended_s`, an `error` if it failed, and facts of its own."""
+"""Has `step`, `post`, `began_s` and `ended_s`, an `error` if it failed, and further fields."""
 
 
 class Trace:

@@ -142,7 +142,7 @@ class MetadataService:
         if len(identities) == 1:
             response.cluster_identity = identities.pop()
         else:
-            response.revision = 0  # a context would take it for one of its own shard
+            response.revision = 0  # a context would mistake it for its shard's revision
         return response
 
     async def register_request(

@@ -174,7 +174,7 @@ class Routing:
         return self._forwarder
 
     def _newest_map(self) -> ShardMap:
-        """Returns the node's map, or a newer one that has come with the answers of other shards."""
+        """Returns the node's map, or a newer one from the answers of other shards."""
         own = self.shards.map
         learned = own if self._forwarder is None else self._forwarder.router.map
         return learned if learned.version > own.version else own
