@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 import click
 
@@ -37,6 +38,8 @@ from rendezvous_raft.client.results import ClusterDescription, DigestResult, Mem
 from rendezvous_raft.errors import AlreadyExists, RendezvousError, Unavailable
 from rendezvous_raft.shard_map import HOME
 from rendezvous_raft.types import Standing
+
+T = TypeVar("T")
 
 DIGEST_ATTEMPTS_MAX = 5
 """Attempts to get the digests of all members at the same revision while writes continue."""
@@ -613,25 +616,31 @@ def _change_members(ctx: click.Context, change: Callable[[str], Awaitable[None]]
     """
     session = session_of(ctx)
 
-    async def send() -> bool:
-        for attempt in range(1, LEADER_ATTEMPTS_MAX + 1):
-            answers = await ask_as_allowed(session)
-            leader = leader_of(answers)
-            if leader is not None:
-                others = [each.address for each in answers if each.status and each is not leader]
-                try:
-                    await change(",".join((leader.address, *others)))
-                except Unavailable as error:
-                    # `Unavailable` means that nothing was changed, so another leader can do it.
-                    if error.leader == leader.name or attempt == LEADER_ATTEMPTS_MAX:
-                        raise
-                else:
-                    return True
-            await asyncio.sleep(POLL_INTERVAL_S)
-        return False
+    async def send(_leader: MemberAnswer, endpoints: str) -> bool:
+        await change(endpoints)
+        return True
 
-    if not run(session, send, writes=True, again=same_command(ctx)):
+    if not run(session, lambda: _at_leader(session, send), writes=True, again=same_command(ctx)):
         raise _no_leader(session)
+
+
+async def _at_leader(
+    session: Session, send: Callable[[MemberAnswer, str], Awaitable[T]]
+) -> T | None:
+    """Waits for an election, and follows a leadership that moves. None: there is no leader."""
+    for attempt in range(1, LEADER_ATTEMPTS_MAX + 1):
+        answers = await ask_as_allowed(session)
+        leader = leader_of(answers)
+        if leader is not None:
+            others = [each.address for each in answers if each.status and each is not leader]
+            try:
+                return await send(leader, ",".join((leader.address, *others)))
+            except Unavailable as error:
+                # `Unavailable` means that nothing was changed, so another leader can do it.
+                if error.leader == leader.name or attempt == LEADER_ATTEMPTS_MAX:
+                    raise
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return None
 
 
 async def _leader(session: Session) -> MemberAnswer | None:
@@ -712,17 +721,14 @@ def transfer_leader(ctx: click.Context, /, *, target: str) -> None:
     """
     session = session_of(ctx)
 
-    async def transfer() -> str | None:
-        leader = await _leader(session)
-        if leader is None:
-            return None
+    async def transfer(leader: MemberAnswer, _endpoints: str) -> str:
         # A leader with preferred regions has to hear that it should stay.
         if leader.name == target and not (leader.status and leader.status.preferred_leader_regions):
             return target
         async with session.connect(leader.address) as client:
             return await client.transfer_leadership(target, timeout=CHANGE_TIMEOUT_S)
 
-    chosen = run(session, transfer, writes=True)
+    chosen = run(session, lambda: _at_leader(session, transfer), writes=True)
     if chosen is None:
         raise _no_leader(session)
     session.print_answer({"target": chosen}, Table(("target",), ((chosen,),)))

@@ -185,7 +185,10 @@ def test_members_that_moved_are_asked_at_their_newest_address(
     ]
 
 
-def test_a_leader_that_moved_is_found_at_an_endpoint(invoke: Invoke, cluster: FakeCluster) -> None:
+def test_a_leader_that_moved_is_found_at_an_endpoint(
+    invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
     """Every member list names the old address of the leader."""
     moved = (member("n1", "eu", "127.0.0.1:1"), *MEMBERS[1:])
     cluster.statuses = {
@@ -320,7 +323,10 @@ def test_transfer_to_the_leader_does_nothing(invoke: Invoke, cluster: FakeCluste
     assert all(call[1] != "transfer_leadership" for call in cluster.calls)
 
 
-def test_transfer_without_a_leader_exits_3(invoke: Invoke, cluster: FakeCluster) -> None:
+def test_transfer_without_a_leader_exits_3(
+    invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
     for address, known in list(cluster.statuses.items()):
         cluster.statuses[address] = status(known.name, leader="")
     assert invoke("cluster", "transfer-leader").exit_code == ExitCode.UNREACHABLE

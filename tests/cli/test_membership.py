@@ -93,6 +93,15 @@ def test_an_order_follows_the_leadership(
     assert len([call for call in cluster.calls if call[1] == "remove_member"]) == 2
 
 
+def test_a_transfer_waits_for_an_election(
+    invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    cluster.statuses["127.0.0.1:7600"] = [status(leader="")] * 3 + [status()]
+    assert invoke("cluster transfer-leader n2").exit_code == ExitCode.OK
+    assert cluster.count("transfer_leadership") == 1
+
+
 def test_an_order_whose_outcome_is_unknown_is_not_repeated(
     invoke: Invoke, cluster: FakeCluster
 ) -> None:

@@ -74,6 +74,8 @@ async def test_the_leadership_returns_after_a_restart(tmp_path: Path) -> None:
                 data_dir=tmp_path / name,
                 preferred_leader_regions=("eu-x", "eu"),
                 preferred_leader_delay_s=1,
+                # The nodes share an event loop. A pause of it must not end the operator's choice.
+                timers={"election_min_ms": 4_000, "election_max_ms": 6_000},
             )
             server = await build_server(config)
             await server.start()
