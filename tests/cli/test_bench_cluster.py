@@ -67,6 +67,16 @@ def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
     assert Ceilings.read(tmp_path / "c.toml").by_kind == pytest.approx(measured, abs=1)
 
 
+@pytest.mark.slow
+def test_gateway_measures_both_calls_on_both_routes(bench, monkeypatch):
+    monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
+    answer = bench("gateway --outstanding 8 --duration 0.3s")
+    assert [(row["route"], row["call"]) for row in answer["rows"] if row["per_s"]] == [
+        (route, call) for route in ("direct", "gateway") for call in ("register", "wait")
+    ]
+    assert len(answer["ratios"]) == 2
+
+
 async def test_path_counts_a_stale_read() -> None:
     class Forgetful(path._Application):
         def _prepare(self) -> None:

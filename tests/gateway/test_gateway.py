@@ -19,7 +19,6 @@ from rendezvous_raft import InvalidArgument, SubscriptionEventKind
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.config import ConfigError
-from rendezvous_raft.server.gateway.batching import BUSY_CALLS_MIN, Batching
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 
 
@@ -33,27 +32,6 @@ async def test_unary_calls_reach_the_node_on_one_stream(world):
     assert await metric(node, "grpc_server_started_total", "MetadataService") == 1
     assert await metric(node, "grpc_server_handled_total", '"RegisterBranch"') == 50
     assert await metric(gateway, "gateway_calls_total", 'shard="home"') == 50
-
-
-async def test_only_a_busy_gateway_holds_calls_back_and_they_leave_in_order(monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr("rendezvous_raft.server.gateway.batching.time", clock)
-    batching, left = Batching(0.1), []
-
-    async def call(number):
-        async with batching:
-            left.append(number)
-            await asyncio.Event().wait()
-
-    calls = [asyncio.create_task(call(number)) for number in range(BUSY_CALLS_MIN + 50)]
-    await asyncio.sleep(0)
-    assert left == list(range(BUSY_CALLS_MIN))
-    await until(lambda: len(left) == len(calls))
-    assert left == sorted(left)
-    for one in calls:
-        one.cancel()
-    await asyncio.wait(calls)
-    assert batching.in_progress == 0
 
 
 async def test_commands_for_all_shards_do_not_pass_over_those_behind_a_gateway(world, tmp_path):

@@ -30,7 +30,7 @@ class GatewayConfig(Settings):
     grpc_tls_client_ca: Path | None = None
     """PEM certificates of the authorities that sign for clients and for nodes."""
     grpc_streams_per_connection_max: Annotated[int, Field(ge=16, le=1_000_000)] = 4_096
-    batch_delay_s: Annotated[float, Field(ge=0, le=0.1)] = 0.005
+    batch_delay_s: Annotated[float, Field(ge=0, le=0.1)] = 0.02
     """Under load, how long a call may wait for others to share its batch."""
     drain_timeout_s: Annotated[float, Field(ge=0, le=600)] = 10.0
     """Time for calls in progress to finish when the gateway shuts down."""
