@@ -106,7 +106,7 @@ class _Load:
         self._run = run
         self._name = f"{name}-{run.rate}"
         self._absent_at_s: dict[str, float] = {}
-        """The last time at which the standby lacked each post that has not arrived yet."""
+        """Until when the standby is known to lack each post that has not arrived yet."""
         self._request_ids: list[str] = []
 
     async def run(self, half_way: Callable[[], None] = lambda: None) -> None:
@@ -128,7 +128,7 @@ class _Load:
 
     async def _post(self, number: int, due_s: float) -> None:
         post_id, run = f"{self._name}-{number}", self._run
-        self._absent_at_s[post_id] = time.monotonic()
+        self._absent_at_s[post_id] = time.monotonic() + self._network.lag_s
         try:
             request_id = await self._network.post(
                 post_id, number, WAIT_S_BY_LINE[run.line], run.wait_for
@@ -145,14 +145,18 @@ class _Load:
         standby = store.connect(self._network.reader_region)
         try:
             while True:
-                asked_at_s, missing = time.monotonic(), list(self._absent_at_s)
+                # Asking for a post that the link still holds would only cost CPU time.
+                now_s = time.monotonic()
+                due_s = min(self._absent_at_s.values(), default=now_s + self._network.lag_s)
+                await asyncio.sleep(max(due_s - now_s, 0) + ARRIVAL_POLL_INTERVAL_S)
+                asked_at_s = time.monotonic()
+                missing = [one for one, at_s in self._absent_at_s.items() if at_s <= asked_at_s]
                 for (post_id,) in await standby.run(store.find_posts, missing):
                     absent_at_s = self._absent_at_s.pop(post_id, asked_at_s)
                     self._run.add("arrival", post_id, absent_at_s, asked_at_s)
                 self._absent_at_s |= {
                     one: asked_at_s for one in missing if one in self._absent_at_s
                 }
-                await asyncio.sleep(ARRIVAL_POLL_INTERVAL_S)
         except ProbeError as error:
             raise GeoStoreError(f"the standby does not answer: {error}") from error
         finally:

@@ -56,6 +56,7 @@ class SocialNetwork:
     ) -> None:
         self._directory = logs or directory
         self._endpoints = endpoints
+        self.lag_s = lag_s
         self.writer_region, self.reader_region = endpoints
         for name in ("postgres", "rabbitmq", "redis"):
             (directory / name).mkdir(mode=0o700)

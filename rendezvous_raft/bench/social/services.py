@@ -42,6 +42,7 @@ FOLLOWERS = 5
 BACKGROUND_S = 30.0
 """How long a call to Rendezvous may take if no request waits for it."""
 GATHER_S = 0.2
+"""Calls that nobody waits for gather this long. They then share a message and a log entry."""
 CLOSES_MAX = 500
 RETRY_S = 10.0
 """How long compose-post repeats a call to post-storage."""
@@ -83,6 +84,7 @@ class Service:
         self._tasks: set[asyncio.Task[None]] = set()
         self._finished: dict[str, str] = {}
         """The request of each post whose branch of this service is about to be closed."""
+        self._is_gathering = False
 
     def _in_background(self, step: str, post_ids: Iterable[str], call: Awaitable[None]) -> None:
         async def run() -> None:
@@ -97,11 +99,16 @@ class Service:
 
     def _finish(self, post: Post, request_id: str) -> None:
         """Closes the branch of this service soon. Nobody reads after it, so closes can gather."""
-        if not self._finished:
-            asyncio.get_running_loop().call_later(GATHER_S, self._close_finished)
         self._finished[post.post_id] = request_id
+        self._gather()
 
-    def _close_finished(self) -> None:
+    def _gather(self) -> None:
+        if not self._is_gathering:
+            self._is_gathering = True
+            asyncio.get_running_loop().call_later(GATHER_S, self._send_gathered)
+
+    def _send_gathered(self) -> None:
+        self._is_gathering = False
         finished, self._finished = list(self._finished.items()), {}
         for first in range(0, len(finished), CLOSES_MAX):
             batch = dict(finished[first : first + CLOSES_MAX])
@@ -138,6 +145,8 @@ class ComposePost(Service):
         self._reader_region = reader_region
         self._storage = storage
         self._exchange = exchange
+        self._begun: dict[str, str] = {}
+        """The request of each post whose branches are about to be registered."""
 
     async def compose(self, post: Post) -> str:
         """Stores a post and announces it. Returns the id of the request, if it has one."""
@@ -153,7 +162,8 @@ class ComposePost(Service):
             request_id, TIMELINE_ZONE, FIRST_REVISION, unacknowledged=(write_id(request_id),)
         )
         self._trace.note("context", post.post_id, context=to_timeline.encode())
-        self._in_background("register", [post.post_id], self._register(request_id))
+        self._begun[post.post_id] = request_id
+        self._gather()
         try:
             await _both(
                 self._store(post, to_storage.to_headers()),
@@ -167,6 +177,12 @@ class ComposePost(Service):
         """Returns the services that a request has led to, and that still have an open branch."""
         found = await self._rendezvous.fetch_dependencies(request_id, service=COMPOSE)
         return sorted((*found.direct, *found.indirect))
+
+    def _send_gathered(self) -> None:
+        begun, self._begun = self._begun, {}
+        for post_id, request_id in begun.items():
+            self._in_background("register", [post_id], self._register(request_id))
+        super()._send_gathered()
 
     async def _register(self, request_id: str) -> None:
         """Registers the work of all three services. Their parent makes two depend on this one."""
