@@ -7,11 +7,11 @@ import hashlib
 import secrets
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
-from weakref import WeakSet
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
-from aiohttp import HttpVersion11, web
-from aiohttp.http import HttpProcessingError
+from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, web
+from aiohttp.http import HttpProcessingError, RawRequestMessage
 
 from rendezvous_raft import errors
 from rendezvous_raft.config import Address
@@ -33,6 +33,8 @@ KEYS_MAX = 1_000_000
 """Keys that have not expired. Each takes about 350 bytes."""
 UPLOAD_S_MAX = 60.0
 """Time for a client to send a body."""
+_OFFERS = ("h2", "http/", "tls/")
+"""Upgrades that some clients offer with ordinary requests. They are ignored."""
 _NOT_EXECUTED = "The request was not executed"
 
 
@@ -45,22 +47,14 @@ class Proxy:
         self.is_draining = False
         self._config, self._log, self._delivery, self._count = config, log, delivery, count
         self._in_progress = 0
-        self._lingering: WeakSet[asyncio.Task[None]] = WeakSet()
-        """Connections that discard the rest of a refused body, even after the client has left."""
         self._listener: asyncio.Server | None = None
-        self._server = web.Server(
-            self._serve,
-            access_log=None,
-            auto_decompress=False,
-            max_line_size=LINE_BYTES_MAX,
-            max_field_size=LINE_BYTES_MAX,
-        )
+        self._server = web.Server(self._serve)
 
     async def open(self) -> None:
         """Listens. Raises `OSError`."""
         bound = listen(Address.parse(self._config.listen_address), setting="listen_address")
-        loop = asyncio.get_running_loop()
-        self._listener = await loop.create_server(self._server, sock=bound, backlog=REQUESTS_MAX)
+        loop, connect = asyncio.get_running_loop(), partial(_Connection, self._server, self._count)
+        self._listener = await loop.create_server(connect, sock=bound, backlog=REQUESTS_MAX)
 
     async def close(self, timeout_s: float) -> None:
         """Stops listening, and gives the requests in progress this much time."""
@@ -69,8 +63,6 @@ class Proxy:
             await close_server(listener)
             self._server.pre_shutdown()
             await self._server.shutdown(max(timeout_s, 0.01))  # 0 would mean no limit
-            for task in self._lingering:
-                task.cancel()
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         index = None
@@ -87,9 +79,7 @@ class Proxy:
         finally:
             self._in_progress -= 1
         self._count(answer.error or "answered")
-        if not request.content.is_eof():
-            self._lingering.add(request.task)
-        stays = request.keep_alive and request.content.is_eof() and not self.is_draining
+        stays = request.keep_alive and _is_whole(request) and not self.is_draining
         return _Verbatim(answer, index, stays_open=stays)
 
     async def _answer(self, request: web.BaseRequest) -> tuple[Answer, int]:
@@ -141,10 +131,12 @@ class Proxy:
                     408, "slow_body", f"the body came too slowly. {_NOT_EXECUTED}"
                 ) from None
             except (OSError, HttpProcessingError, web.RequestPayloadError):
-                raise Refusal(400, "invalid", f"the body is incomplete. {_NOT_EXECUTED}") from None
+                raise _incomplete() from None
         if max(size, len(body)) > limit:
             text = f"the body has more than {limit} bytes (body_bytes_max). {_NOT_EXECUTED}"
             raise Refusal(413, "body_too_large", text)
+        if not _is_whole(request):
+            raise _incomplete()
         return bytes(body)
 
     async def _read(self, message: bytes, index: int, *, is_local: bool) -> tuple[Answer, int]:
@@ -192,6 +184,78 @@ class Proxy:
         return answer or Refusal(502, "answer_lost", text).answer, index
 
 
+class _Connection(web.RequestHandler):
+    """The connection of a client. When its input ends, it answers what has arrived, and closes.
+
+    aiohttp would close at once, although a client that has only shut down its sending side still
+    waits for its answers. A client that has left looks the same, until a write fails.
+    """
+
+    def __init__(self, server: web.Server, count: Callable[[str], None]) -> None:
+        super().__init__(
+            server,
+            loop=asyncio.get_running_loop(),
+            auto_decompress=False,
+            max_line_size=LINE_BYTES_MAX,
+            max_field_size=LINE_BYTES_MAX,
+            access_log=None,  # type: ignore[arg-type]
+        )
+        self.cut_body: StreamReader | None = None
+        """The body within which the input ended."""
+        self._newest_body: StreamReader = EMPTY_PAYLOAD
+        self._count, self._answered, self._has_ended = count, 0, False
+
+    def data_received(self, data: bytes) -> None:
+        if self._has_ended:
+            return
+        super().data_received(data)
+        if self._messages:
+            message, body = self._messages[-1]
+            if isinstance(message, RawRequestMessage):
+                self._newest_body = body
+            else:  # an error, after which the parser cannot continue
+                self._end_input()
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        self._end_input()
+        return self._answered < self._request_count  # whether the connection stays open
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._end_input()
+        super().connection_lost(exc)
+
+    def _end_input(self) -> None:
+        """Wakes the task that reads or discards an unfinished body."""
+        self._has_ended = True
+        if not self._newest_body.is_eof():
+            self.cut_body = self._newest_body
+            self.cut_body.feed_eof()
+
+    async def finish_response(self, *arguments: Any) -> Any:  # type: ignore[override]
+        result = await super().finish_response(*arguments)
+        self._answered += 1
+        if self._has_ended and self._answered >= self._request_count:
+            self.close()
+        return result
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Answers a request that cannot be parsed, or at which the proxy itself has failed."""
+        if status == 400:
+            why = (message or "").partition("\n")[0].rstrip(":.")
+            refusal = Refusal(400, "invalid", f"cannot parse the request: {why}. {_NOT_EXECUTED}")
+        else:
+            super().handle_error(request, status, exc, message)  # logs it
+            refusal = _unknown("the interceptor has failed at the request")
+        self._count(refusal.answer.error)
+        return _Verbatim(refusal.answer, None, stays_open=False)
+
+
 class _Verbatim(web.StreamResponse):
     """Writes an answer with exactly its own headers."""
 
@@ -220,9 +284,10 @@ class _Verbatim(web.StreamResponse):
 
 
 def _check_replicable(request: web.BaseRequest) -> None:
-    """Refuses what is not one request with one answer. An offer of HTTP/2 is only ignored."""
+    """Refuses what is not one request with one answer."""
     headers = request.headers
-    if request.method == "CONNECT" or headers.get("Upgrade", "h2c").lower() != "h2c":
+    upgrade = headers.get("Upgrade", "").lower()
+    if request.method == "CONNECT" or (upgrade and not upgrade.startswith(_OFFERS)):
         what = "upgrades, such as WebSockets, and tunnels"
     elif headers.get("Accept", "").lower() == "text/event-stream":
         what = "event streams"
@@ -231,6 +296,16 @@ def _check_replicable(request: web.BaseRequest) -> None:
     else:
         return
     raise Refusal(501, "not_replicable", f"{what} cannot be replicated. {_NOT_EXECUTED}")
+
+
+def _is_whole(request: web.BaseRequest) -> bool:
+    """Returns whether the whole body has arrived."""
+    body = request.content
+    return body.is_eof() and body is not cast("_Connection", request.protocol).cut_body
+
+
+def _incomplete() -> Refusal:
+    return Refusal(400, "invalid", f"the body is incomplete or malformed. {_NOT_EXECUTED}")
 
 
 def _digest(content: bytes) -> bytes:

@@ -6,13 +6,15 @@ import asyncio
 import gzip
 import random
 import re
+import socket
+import struct
 from contextlib import closing
 
 import pytest
-from replicas import running, send
+from replicas import running, send, until
 
 from rendezvous_raft.config import Address
-from rendezvous_raft.replicate import messages
+from rendezvous_raft.replicate import messages, proxy
 
 pytestmark = pytest.mark.slow
 
@@ -30,6 +32,21 @@ def as_sent(echo):
     message, count = re.subn(ADDED + rb"Connection: close\r\n", b"", echo, count=1)
     assert count == 1, echo[:200]
     return message
+
+
+async def connect(replica):
+    address = Address.parse(replica.address)
+    return await asyncio.open_connection(address.host, address.port)
+
+
+async def half_closed(replica, message):
+    """Sends like `nc -N`, and returns status and body of all answers until the connection ends."""
+    reader, writer = await connect(replica)
+    with closing(writer):
+        writer.write(message)
+        writer.write_eof()
+        answers = (await reader.read()).split(b"HTTP/1.1 ")[1:]
+    return [(int(answer[:3]), answer.partition(b"\r\n\r\n")[2]) for answer in answers]
 
 
 @pytest.fixture
@@ -57,6 +74,8 @@ async def test_requests_arrive_unchanged(replica, seed):
         post + b"Transfer-Encoding: chunked\r\n\r\n2\r\n\0a\r\n1;x=y\r\nb\r\n0\r\n\r\n": b"\0ab",
         post + b"Connection: X, Content-Length\r\nX: 1\r\nKeep-Alive: 5\r\n" + sized(b"a"): b"a",
         post + b"Connection: Upgrade\r\nUpgrade: h2c\r\n" + sized(b"h2"): b"h2",
+        post + b"Connection: Upgrade\r\nUpgrade: TLS/1.2\r\n" + sized(b"tls"): b"tls",
+        post + b"Upgrade: \r\n" + sized(b"none"): b"none",
         post + b"Rendezvous-Seed: 1\r\nRendezvous-Time: 1\r\n" + sized(b""): b"",
     }
     for message in same:
@@ -92,8 +111,7 @@ async def test_answers_arrive_unchanged(replica):
 
 async def test_one_connection_serves_head_and_continue(replica):
     await replica.call("POST /insert", b"seven!!")
-    address = Address.parse(replica.address)
-    reader, writer = await asyncio.open_connection(address.host, address.port)
+    reader, writer = await connect(replica)
     with closing(writer):
         writer.write(b"HEAD /lines HTTP/1.1\r\nHost: app\r\n\r\n")
         assert b"Content-Length: 7\r\n" in await reader.readuntil(b"\r\n\r\n")
@@ -102,6 +120,53 @@ async def test_one_connection_serves_head_and_continue(replica):
         assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
         writer.write(b"a")
         assert (await reader.read()).endswith(b"Connection: close\r\n\r\n2")
+
+
+async def test_a_client_that_half_closes_gets_its_answers(replica):
+    post = b"POST /insert HTTP/1.1\r\nHost: app\r\n"
+    assert await half_closed(replica, b"") == await half_closed(replica, post) == []
+    assert await half_closed(replica, post + sized(b"a")) == [(200, b"1")]
+    pipelined = await half_closed(replica, (post + sized(b"b")) * 40)  # aiohttp queues 32
+    assert pipelined == [(200, b"%d" % number) for number in range(2, 42)]
+    large = b"x" * 1_000_000
+    assert await half_closed(replica, post + sized(large)) == [(200, b"42")]
+    lines = b"\n".join(replica.lines)
+    assert await half_closed(replica, b"GET /lines HTTP/1.0\r\n\r\n") == [(200, lines)]
+    for cut in (sized(b"cut")[:-1], b"Transfer-Encoding: chunked\r\n\r\n3\r\ncut\r\n"):
+        answers = await half_closed(replica, post + sized(b"c") + post + cut)
+        assert [status for status, _ in answers] == [200, 400]
+    assert replica.lines == [b"a", *[b"b"] * 40, large, b"c", b"c"]
+
+
+async def test_a_client_that_leaves_leaves_nothing_behind(replica, caplog):
+    server, post = replica.server.node._proxy._server, b"POST /insert HTTP/1.1\r\nHost: app\r\n"
+    too_large = b"Content-Length: 99999999\r\n\r\n"
+    for is_reset in (False, True):
+        for rest in (b"", sized(b"a"), sized(b"cut")[:-1], too_large, sized(b"a") + post):
+            _, writer = await connect(replica)
+            await until(lambda: server.connections)
+            task, count = server.connections[0]._task_handler, server.requests_count
+            writer.write(post + rest)
+            await until(lambda: not rest or server.requests_count > count)  # noqa: B023
+            linger = struct.pack("ii", is_reset, 0)
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+            writer.close()
+            await until(lambda: task.done() and not server.connections)  # noqa: B023
+    assert set(replica.lines) == {b"a"}
+    assert not [record for record in caplog.records if record.name.startswith("aiohttp")]
+
+
+async def test_a_bad_chunk_and_a_failure_of_the_proxy_get_its_own_answers(replica, monkeypatch):
+    reader, writer = await connect(replica)
+    with closing(writer):
+        writer.write(b"POST /insert HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\n")
+        writer.write(b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+        await reader.readuntil(b"Continue\r\n\r\n")
+        writer.write(b"no size\r\n")
+        assert re.findall(rb"Rendezvous-Error: (\w+)", await reader.read()) == [b"invalid"]
+    assert replica.state["ordered_index"] == 0
+    monkeypatch.setattr(proxy, "header_lines", None)
+    assert (await replica.call("GET /")).header("Rendezvous-Error") == "outcome_unknown"
 
 
 async def test_refused_requests_change_nothing(replica):
@@ -114,15 +179,13 @@ async def test_refused_requests_change_nothing(replica):
         post + b"Accept: text/event-stream\r\n\r\n": 501,
         post + b"Rendezvous-Read: any\r\n\r\n": 400,
         post + b"Rendezvous-Index: -1\r\n\r\n": 400,
+        post + b"No colon\r\n\r\n": 400,
+        post + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab": 400,
+        b"\x16\x03\x01 a greeting of TLS\r\n\r\n": 400,
     }
     for message, status in refused.items():
         reply = await send(replica.address, message)
         assert (reply.status, bool(reply.header("Rendezvous-Error"))) == (status, True)
-    address = Address.parse(replica.address)
-    _, writer = await asyncio.open_connection(address.host, address.port)
-    writer.write(post + b"Content-Length: 9\r\n\r\nhalf")
-    writer.close()
-    await writer.wait_closed()
     reply = await replica.call("GET /lines")
     assert (reply.body, reply.header("Rendezvous-Index")) == (b"", "1")
 
