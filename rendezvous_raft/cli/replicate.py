@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from rendezvous_raft.cli.output import print_json_line
-from rendezvous_raft.cli.server import die_with
+from rendezvous_raft.cli.server import config_option, die_with, member_options
 from rendezvous_raft.cli.session import (
     ExitCode,
     Session,
@@ -21,7 +21,7 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.cli.settings import load, print_settings, setting_option, show_config_option
+from rendezvous_raft.cli.settings import load, print_settings, setting_option
 from rendezvous_raft.membership import MEMBERS_MAX
 
 if TYPE_CHECKING:
@@ -36,8 +36,6 @@ _CHOSEN_BY_DEV = (
     *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
 )
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
-_COUNT = click.IntRange(min=0)
-_SECONDS = click.FloatRange(min=0, min_open=True)
 
 EPILOG = examples(
     "rendezvous replicate --dev 3 -- python app.py",
@@ -66,14 +64,7 @@ EPILOG = examples(
 @click.option(
     "--json", "as_json", is_flag=True, help="With --dev: print one line of JSON when all serve."
 )
-@click.option(
-    "-c",
-    "--config",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    envvar="RENDEZVOUS_CONFIG",
-    show_envvar=True,
-    help="Settings file (TOML). Environment variables override it, and flags override both.",
-)
+@config_option
 @setting_option(
     "--data-dir",
     type=_DIRECTORY,
@@ -104,7 +95,6 @@ EPILOG = examples(
 )
 @setting_option(
     "--snapshot-every",
-    type=_COUNT,
     metavar="N",
     help="Requests between two snapshots.  [default: 10000]",
 )
@@ -113,7 +103,6 @@ EPILOG = examples(
 )
 @setting_option(
     "--app-port",
-    type=_COUNT,
     metavar="PORT",
     help="Port of the application, which gets it as PORT.  [default: a free one]",
 )
@@ -130,32 +119,27 @@ EPILOG = examples(
 )
 @setting_option(
     "--app-timeout-s",
-    type=_SECONDS,
     metavar="SECONDS",
     help="Time for the application to answer.  [default: 60]",
 )
 @setting_option(
     "--app-start-timeout-s",
-    type=_SECONDS,
     metavar="SECONDS",
     help="Time for the application to listen, and for snapshot commands.  [default: 120]",
 )
 @setting_option(
     "--body-bytes-max",
-    type=_COUNT,
     metavar="BYTES",
     help="Larger bodies of requests get status 413.  [default: 1048576]",
 )
 @setting_option(
     "--history-bytes-max",
-    type=_COUNT,
     metavar="BYTES",
     help="Memory for the requests after the newest snapshot. Beyond it, writes get status 507."
     "  [default: 268435456]",
 )
 @setting_option(
     "--idempotency-ttl-s",
-    type=_SECONDS,
     metavar="SECONDS",
     help="How long an Idempotency-Key lasts.  [default: 600]",
 )
@@ -173,28 +157,6 @@ EPILOG = examples(
     metavar="HOST:PORT",
     help="Listen here for `rendezvous cluster`.  [default: 127.0.0.1:7600]",
 )
-@setting_option(
-    "--http-address",
-    metavar="HOST:PORT",
-    help="Serve health checks, metrics and status here.  [default: 127.0.0.1:7601]",
-)
-@setting_option("--raft-address", metavar="HOST:PORT", help="Listen here for the other replicas.")
-@setting_option(
-    "--join/--no-join",
-    default=None,
-    help="Join an existing cluster, to which `rendezvous cluster add` adds this replica."
-    "  [default: no-join]",
-)
-@setting_option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    help="Least severe messages to log.  [default: info]",
-)
-@setting_option(
-    "--log-format",
-    type=click.Choice(["json", "console"]),
-    help="Log as JSON lines, or as text for people.  [default: json]",
-)
 @click.option(
     "--skip",
     type=click.IntRange(1, 2**63 - 1),
@@ -202,8 +164,7 @@ EPILOG = examples(
     help="Make all replicas leave out a request that crashes them, and exit. Give the data"
     " directory of a running replica.",
 )
-@show_config_option
-@click.option("--die-with-parent", type=int, metavar="PID", hidden=True)
+@member_options
 @output_options
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
@@ -295,6 +256,8 @@ async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> N
     """Runs the replicas until a signal arrives."""
     from rendezvous_raft.cli.dev import stop_event  # noqa: PLC0415 - loads slowly
     from rendezvous_raft.devcluster.node_process import NodeFailed  # noqa: PLC0415
+    from rendezvous_raft.replicate.application import CANNOT_START  # noqa: PLC0415
+    from rendezvous_raft.replicate.dev import Unusable  # noqa: PLC0415
 
     async def run() -> None:
         async with replicas:
@@ -317,10 +280,15 @@ async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> N
         if not running.cancelled():
             running.result()
     except (NodeFailed, OSError) as error:
+        next_step = "correct that, and run the command again"
+        if isinstance(error, Unusable):
+            next_step = error.next_step
+        elif CANNOT_START in str(error):
+            next_step = "correct that; the command runs in an empty directory, and gets PORT"
         raise fail(
             session,
             str(error),
-            next_step="correct that; the command runs in an empty directory, and gets PORT",
+            next_step=next_step,
             exit_code=ExitCode.FAILED,
             effect="everything that was started has been stopped",
         ) from None

@@ -8,8 +8,9 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -33,8 +34,54 @@ from rendezvous_raft.cli.settings import (
 if TYPE_CHECKING:
     from rendezvous_raft.config import NodeConfig
 
+_Command = TypeVar("_Command", bound=Callable[..., object])
 _PR_SET_PDEATHSIG = 1
 """From linux/prctl.h: sets the signal that a process gets when its parent dies."""
+
+
+config_option = click.option(
+    "-c",
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    envvar="RENDEZVOUS_CONFIG",
+    show_envvar=True,
+    help="Settings file (TOML). Environment variables override it, and flags override both.",
+)
+_MEMBER_OPTIONS = (
+    setting_option(
+        "--http-address",
+        metavar="HOST:PORT",
+        help="Serve health checks, metrics and status here.  [default: 127.0.0.1:7601]",
+    ),
+    setting_option(
+        "--raft-address", metavar="HOST:PORT", help="Listen here for the other members."
+    ),
+    setting_option(
+        "--join/--no-join",
+        default=None,
+        help="Join an existing cluster, to which `rendezvous cluster add` adds this node."
+        "  [default: no-join]",
+    ),
+    setting_option(
+        "--log-level",
+        type=click.Choice(["debug", "info", "warning", "error"]),
+        help="Least severe messages to log.  [default: info]",
+    ),
+    setting_option(
+        "--log-format",
+        type=click.Choice(["json", "console"]),
+        help="Log as JSON lines, or as text for people.  [default: json]",
+    ),
+    show_config_option,
+    click.option("--die-with-parent", type=int, metavar="PID", hidden=True),
+)
+
+
+def member_options(command: _Command) -> _Command:
+    """Adds the flags that every member of a cluster has, whatever it replicates."""
+    for option in reversed(_MEMBER_OPTIONS):
+        command = option(command)
+    return command
 
 
 @click.group()
@@ -51,14 +98,7 @@ RUN_EPILOG = examples(
 
 
 @server.command(epilog=RUN_EPILOG)
-@click.option(
-    "-c",
-    "--config",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    envvar="RENDEZVOUS_CONFIG",
-    show_envvar=True,
-    help="Settings file (TOML). Environment variables override it, and flags override both.",
-)
+@config_option
 @setting_option(
     "--name", metavar="NAME", help="Name of this node, one of `members`.  [default: node-1]"
 )
@@ -80,11 +120,6 @@ RUN_EPILOG = examples(
     help="Listen here for clients.  [default: 127.0.0.1:7600]",
 )
 @setting_option(
-    "--http-address",
-    metavar="HOST:PORT",
-    help="Serve health checks, metrics and status here.  [default: 127.0.0.1:7601]",
-)
-@setting_option(
     "--compat-main-address",
     metavar="HOST:PORT",
     help="Listen here for clients of the original Rendezvous with wire format `main`."
@@ -95,13 +130,6 @@ RUN_EPILOG = examples(
     metavar="HOST:PORT",
     help="Listen here for clients of the original Rendezvous with wire format `words23`."
     "  [default: off]",
-)
-@setting_option("--raft-address", metavar="HOST:PORT", help="Listen here for the other members.")
-@setting_option(
-    "--join/--no-join",
-    default=None,
-    help="Join an existing cluster, to which `rendezvous cluster add` adds this node."
-    "  [default: no-join]",
 )
 @setting_option(
     "--preferred-leader-regions",
@@ -114,18 +142,7 @@ RUN_EPILOG = examples(
     default=None,
     help="Serve gRPC reflection, for development.  [default: no-reflection]",
 )
-@setting_option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    help="Least severe messages to log.  [default: info]",
-)
-@setting_option(
-    "--log-format",
-    type=click.Choice(["json", "console"]),
-    help="Log as JSON lines, or as text for people.  [default: json]",
-)
-@show_config_option
-@click.option("--die-with-parent", type=int, metavar="PID", hidden=True)
+@member_options
 @output_options
 @click.pass_context
 def run(

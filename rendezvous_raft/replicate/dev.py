@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import os
 import socket
 import sys
 import time
+import tomllib
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
@@ -25,6 +27,15 @@ from rendezvous_raft.replicate.application import CANNOT_START, located, reserve
 HOST = "127.0.0.1"
 START_S_MAX = 3_600.0
 """Only a bound: a replica gives up on its application after `app_start_timeout_s`."""
+_CONFIG = "replica.toml"
+
+
+class Unusable(OSError):
+    """The replicas cannot have their directory or a port."""
+
+    def __init__(self, text: str, next_step: str) -> None:
+        super().__init__(text)
+        self.next_step = next_step
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +59,7 @@ class DevReplicas:
     Args:
         command: the application.
         directory: gets a subdirectory for each replica. Existing ones continue.
-        count: the number of replicas.
+        count: the number of replicas. It must be that of an earlier run in the directory.
         base_port: the port of the first URL, with the others after it. 0 chooses free ports.
         settings: further settings of all replicas, as JSON values.
     """
@@ -73,6 +84,7 @@ class DevReplicas:
 
     async def __aenter__(self) -> Self:
         async with self._undo:
+            self._claim_directory()
             members = self._members = [self._member(number) for number in range(self._count)]
             addresses = [self._listen_address(number) for number in range(self._count)]
             self._undo.push_async_callback(self._stop)
@@ -96,6 +108,25 @@ class DevReplicas:
         await self.replicas[-1].process.start()
         return member
 
+    def _claim_directory(self) -> None:
+        """Locks the directory, and checks that a cluster in it has the requested size."""
+        directory, other = self._directory, "choose another --data-dir"
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            lock = self._undo.enter_context((directory / "dev.lock").open("w"))
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Unusable(f"another --dev runs in {directory}", f"stop it, or {other}") from None
+        except OSError as error:
+            raise Unusable(f"cannot write to {directory}: {error.strerror}", other) from None
+        for data_dir in sorted(directory.glob("replica-*/data"))[:1]:  # later ones may have joined
+            count = self._count
+            with suppress(OSError, ValueError, KeyError):  # the start writes the file again
+                count = len(tomllib.loads(data_dir.with_name(_CONFIG).read_text())["members"])
+            if count != self._count:
+                text = f"{directory} has the data of --dev {count}"
+                raise Unusable(text, f"continue with --dev {count}, or {other}")
+
     def _free_address(self) -> str:
         while True:
             port = self._undo.enter_context(reserve_port()).getsockname()[1]
@@ -109,8 +140,8 @@ class DevReplicas:
         try:
             socket.create_server((HOST, port)).close()
         except OSError as error:
-            reason = os.strerror(error.errno or 0)
-            raise OSError(f"cannot listen on port {port}: {reason}; change --base-port") from None
+            text = f"cannot listen on port {port}: {os.strerror(error.errno or 0)}"
+            raise Unusable(text, "change --base-port; 0 chooses free ports") from None
         return f"{HOST}:{port}"
 
     def _member(self, number: int) -> dict[str, str]:
@@ -122,7 +153,7 @@ class DevReplicas:
     ) -> DevReplica:
         directory = self._directory / member["name"]
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        config_file, data_dir = directory / "replica.toml", directory / "data"
+        config_file, data_dir = directory / _CONFIG, directory / "data"
         settings = {
             "drain_timeout_s": 2,
             **self._settings,

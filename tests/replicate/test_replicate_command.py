@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import os
 import signal
@@ -20,6 +21,7 @@ from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.inputs import VARIABLES
 from rendezvous_raft.replicate.application import located
+from rendezvous_raft.replicate.dev import DevReplicas
 from rendezvous_raft.replicate.settings import ReplicaConfig
 
 pytestmark = pytest.mark.slow
@@ -43,6 +45,13 @@ async def line_with(stream, text):
     while text not in (line := (await stream.readline()).decode()):
         assert line, f"the output ended without {text!r}"
     return line
+
+
+def refused(count, directory):
+    flags = ("--dev", str(count), "--base-port", "0", "--data-dir", str(directory))
+    result = CliRunner().invoke(app, ["replicate", *flags, "--", "false"])
+    assert result.exit_code == ExitCode.FAILED, result.output
+    return " ".join(result.output.split())
 
 
 def is_dead(pid):
@@ -99,6 +108,27 @@ async def test_the_commands_that_ask_for_shards_work_on_replicas(tmp_path):
     assert (tmp_path / "backup").exists()
 
 
+@pytest.mark.parametrize(("first", "second"), [(3, 1), (1, 3)])
+def test_dev_refuses_the_directory_of_another_number_of_replicas(tmp_path, first, second):
+    earlier = DevReplicas(["false"], directory=tmp_path, count=first)
+    earlier._free_address = str
+    members = [earlier._member(number) for number in range(first)]
+    replica = earlier._prepare(members[-1], "", members)  # one is enough; the others were emptied
+    replica.data_dir.mkdir()
+    settings = replica.config_file.read_text()
+    assert f"continue with --dev {first}" in refused(second, tmp_path)
+    assert [file.read_text() for file in tmp_path.glob("*/replica.toml")] == [settings]
+
+
+def test_dev_names_a_directory_that_it_cannot_use(tmp_path):
+    with (tmp_path / "dev.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert "another --dev runs" in refused(1, tmp_path)
+    output = refused(1, tmp_path / "dev.lock" / "below a file")
+    assert "choose another --data-dir" in output
+    assert "PORT" not in output
+
+
 async def test_dev_says_why_the_command_does_not_start():
     flags = ("--dev", "1", "--base-port", "0")
     async with rendezvous("replicate", *flags, "--", "sh", "-c", "echo no module; exit 7") as dev:
@@ -116,6 +146,7 @@ async def test_dev_says_why_the_command_does_not_start():
         ("--data-dir d --app-address a:1 -- app", "either the command"),
         ("--data-dir d --json -- app", "need --dev"),
         ("--data-dir d --snapshot-command x -- app", "set both or none"),
+        ("--data-dir d --snapshot-every 0 -- app", "snapshot_every"),
         ("--data-dir d --app-template . -- app", "must not contain data_dir"),
         ("--data-dir d --listen-address 127.0.0.1:7600 -- app", "is also the grpc_address"),
         ("--data-dir d --dev 3 --app-port 80 -- app", "--dev chooses app_port"),
