@@ -222,15 +222,17 @@ def replicate(
 def _skip(session: Session, settings: ReplicaConfig, index: int) -> None:
     from rendezvous_raft.replicate.interceptor import ask_to_skip  # noqa: PLC0415 - loads slowly
 
+    next_step = "/readyz of a replica names the request at which its application fails"
     try:
         problem = ask_to_skip(settings.directory, index)
     except OSError as error:
         problem = f"{settings.directory}: {error.strerror}"
+        next_step = "give the --data-dir of a running replica, as a user who may write to it"
     if problem:
         raise fail(
             session,
             f"cannot skip request {index}: {problem}",
-            next_step="/readyz of a replica names the request at which its application fails",
+            next_step=next_step,
             exit_code=ExitCode.FAILED,
             effect="no replica has confirmed a change",
         )

@@ -120,13 +120,15 @@ def test_dev_refuses_the_directory_of_another_number_of_replicas(tmp_path, first
     assert [file.read_text() for file in tmp_path.glob("*/replica.toml")] == [settings]
 
 
-def test_dev_names_a_directory_that_it_cannot_use(tmp_path):
+def test_an_unusable_directory_gets_its_own_hint(tmp_path):
     with (tmp_path / "dev.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "another --dev runs" in refused(1, tmp_path)
     output = refused(1, tmp_path / "dev.lock" / "below a file")
     assert "choose another --data-dir" in output
     assert "PORT" not in output
+    skip = CliRunner().invoke(app, ["replicate", "--data-dir", str(tmp_path / "no"), "--skip", "1"])
+    assert "give the --data-dir of a running replica" in skip.output
 
 
 async def test_dev_says_why_the_command_does_not_start():
