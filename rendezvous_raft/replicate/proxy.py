@@ -231,7 +231,7 @@ class _Connection(web.RequestHandler):
             self.cut_body = self._newest_body
             self.cut_body.feed_eof()
 
-    async def finish_response(self, *arguments: Any) -> Any:  # type: ignore[override]
+    async def finish_response(self, *arguments: Any) -> Any:
         result = await super().finish_response(*arguments)
         self._answered += 1
         if self._has_ended and self._answered >= self._request_count:
