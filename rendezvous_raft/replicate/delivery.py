@@ -367,8 +367,11 @@ class Delivery:
                 raise self._failed_at(index, self._app.ending() or _why(error)) from None
             return _no_answer().answer
         self._metrics.delivery.observe(time.monotonic() - started_s)
-        is_unchecked = has_path(request.message, self._config.unchecked_paths)
-        digest = UNCHECKED if is_unchecked else answer.digest()
+        if has_path(request.message, self._config.unchecked_paths):
+            digest = UNCHECKED
+        else:  # on the event loop, a large body would delay the engine's heartbeats
+            is_large = len(answer.body) > MIB
+            digest = await asyncio.to_thread(answer.digest) if is_large else answer.digest()
         self._digests += digest
         if differ(digest, self._log.history.digests.get(index)):
             raise self._diverged(index)

@@ -25,6 +25,7 @@ ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """An answer is in memory as a whole, because its digest and its key need it."""
 LINE_BYTES_MAX = 65_536
 """Of the first line and of each header, as in Python's `http.server`."""
+HEADERS_MAX = 1_000
 SPARE_S_MAX = 0.25
 """Far less than the time after which servers close a silent connection."""
 _NOT_PASSED = frozenset(
@@ -50,8 +51,9 @@ class Answer(NamedTuple):
         """Returns the digest of status and body, without the time that a gzip header contains."""
         if self.error:
             return UNCHECKED
-        body = self.body[8:] if self.body.startswith(_GZIP) else self.body
-        return hashlib.blake2b(b"%d%b" % (self.status, body), digest_size=DIGEST_BYTES).digest()
+        digest = hashlib.blake2b(b"%d" % self.status, digest_size=DIGEST_BYTES)
+        digest.update(memoryview(self.body)[8 if self.body.startswith(_GZIP) else 0 :])
+        return digest.digest()
 
 
 class Refusal(Exception):
@@ -172,6 +174,7 @@ async def exchange(
                 auto_decompress=False,
                 max_line_size=LINE_BYTES_MAX,
                 max_field_size=LINE_BYTES_MAX,
+                max_headers=HEADERS_MAX,
             )
             protocol.transport.write(message)
             if spare:

@@ -17,7 +17,13 @@ from rendezvous_raft import errors
 from rendezvous_raft.config import Address
 from rendezvous_raft.listening import close_server
 from rendezvous_raft.replicate.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
-from rendezvous_raft.replicate.messages import LINE_BYTES_MAX, Answer, Refusal, header_lines
+from rendezvous_raft.replicate.messages import (
+    HEADERS_MAX,
+    LINE_BYTES_MAX,
+    Answer,
+    Refusal,
+    header_lines,
+)
 from rendezvous_raft.server.api.http import listen
 
 if TYPE_CHECKING:
@@ -198,6 +204,7 @@ class _Connection(web.RequestHandler):
             auto_decompress=False,
             max_line_size=LINE_BYTES_MAX,
             max_field_size=LINE_BYTES_MAX,
+            max_headers=HEADERS_MAX,
             access_log=None,  # type: ignore[arg-type]
         )
         self.cut_body: StreamReader | None = None

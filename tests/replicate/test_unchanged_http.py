@@ -82,6 +82,8 @@ async def test_requests_arrive_unchanged(replica, seed):
         assert as_sent((await send(replica.address, message)).body) == message
     for message, body in changed.items():
         assert as_sent((await send(replica.address, message)).body) == post + sized(body)
+    many = await send(replica.address, post + b"A: 1\r\n" * 200 + b"\r\n")
+    assert many.head.startswith(b"HTTP/1.1 431 Too many headers")  # from the application
 
 
 async def test_answers_arrive_unchanged(replica):
@@ -89,6 +91,7 @@ async def test_answers_arrive_unchanged(replica):
         b"200 OK\r\n" + sized(BINARY),
         b"200 OK\r\nSet-Cookie: a=1\r\nx-low: ros\xe9\r\nSet-Cookie: b=2, c\r\n" + sized(b""),
         b"200 OK\r\nContent-Encoding: gzip\r\n" + sized(ZIPPED),
+        b"200 OK\r\n" + b"Set-Cookie: a=1\r\n" * 200 + sized(b""),
         b"302 Found\r\nLocation: /insert\r\n" + sized(b"moved"),
         b"204 No Content\r\n\r\n",
         b'304 Not Modified\r\nETag: "1"\r\nContent-Length: 70\r\n\r\n',
