@@ -278,7 +278,8 @@ class Retries:
             endpoint = _next_endpoint(endpoints, kind, error, tried, now)
             pause_s = 0.0
             if endpoint in tried or not _is_fault_of_endpoint(error):
-                pause_s, rounds, tried = self._pause_s(rounds, error), rounds + 1, []
+                pause_s = self._pause_s(rounds, error, deadline - now)
+                rounds, tried = rounds + 1, []
             if now + pause_s >= deadline:
                 raise _final(error, indefinite)
             ends_at = deadline
@@ -305,8 +306,8 @@ class Retries:
         is_free = isinstance(error, Unreachable)
         return error.retryable and (is_free or self.budget.withdraw(now))
 
-    def _pause_s(self, rounds: int, error: RendezvousError) -> float:
-        del error  # only a relay looks at it
+    def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
+        del error, left_s  # only a relay looks at them
         full = min(
             self.policy.pause_s_max, self.policy.pause_s_base * 2.0 ** min(rounds, _EXPONENT_MAX)
         )

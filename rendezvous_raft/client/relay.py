@@ -55,6 +55,8 @@ METHODS: dict[str, _calls.Method[Any, Any]] = {
     if isinstance(method, _calls.Method)
 }
 """By their names in the protos."""
+ANSWER_S = 0.5
+"""A call stops waiting for a hand-over so long before its deadline, so that it gets the cause."""
 
 
 class OneRound(Retries):
@@ -65,10 +67,12 @@ class OneRound(Retries):
         super().__init__(endpoints, RetryPolicy(), chance=secrets.SystemRandom().random)
         self._awaits_hand_over = awaits_hand_over
 
-    def _pause_s(self, rounds: int, error: RendezvousError) -> float:
+    def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:
+        pause_s = super()._pause_s(rounds, error, left_s)
         is_slow = isinstance(error, DeadlineExceeded | Disconnected | ProposalTimeout)
-        is_slow |= self._awaits_hand_over and isinstance(error, WrongShard)
-        return super()._pause_s(rounds, error) if is_slow else math.inf
+        if self._awaits_hand_over and isinstance(error, WrongShard):
+            is_slow = pause_s + ANSWER_S < left_s
+        return pause_s if is_slow else math.inf
 
 
 class Relay(AsyncClient):

@@ -9,12 +9,14 @@ import asyncio
 from typing import Any
 
 from rendezvous_raft import errors
+from rendezvous_raft.core.evidence import Doubt
 from rendezvous_raft.core.shards import owns, retired_of
 from rendezvous_raft.limits import NodeLimits
+from rendezvous_raft.node.absence import doubt_error
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import NodeObserver, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
-from rendezvous_raft.types import Consistency, identity_text
+from rendezvous_raft.types import Consistency, RequestId, identity_text
 
 
 class _Places:
@@ -227,12 +229,23 @@ def identity_for(replicator: Replicator, request_id: str) -> int:
 def refuse_other_cluster(
     replicator: Replicator, freshness: Freshness, request_id: str | None = None
 ) -> None:
-    """Raises `WrongShard` or `WrongCluster` if the request or the revision belongs elsewhere."""
+    """Raises `WrongShard` or `WrongCluster` if the request or the revision belongs elsewhere.
+
+    Raises `VisibilityUnknown` if the revision is of a shard that was given up.
+    """
     expected = freshness.cluster_identity
     own = replicator.identity if request_id is None else identity_for(replicator, request_id)
     if not own and request_id is not None and not owns(replicator.state.state.sharding, request_id):
         raise wrong_shard(request_id)
-    if expected in (0, own) or not own:
+    if expected == own or not own:
+        return
+    state = replicator.state.state
+    # A context of the first release has no identity, only a revision that may never come.
+    if state.sharding and request_id and (expected or freshness.min_revision > state.revision):
+        retired = retired_of(state.sharding, request_id)
+        if retired and retired.is_lost:
+            raise doubt_error(RequestId(request_id), Doubt.SHARD_LOST)
+    if not expected:
         return
     expected_text, own_text = identity_text(expected), identity_text(own)
     raise errors.WrongCluster(

@@ -81,6 +81,8 @@ class Gateway:
         self._drain = DrainSignal()
         new_retries = partial(OneRound, awaits_hand_over=True)
         self._router = Router(config.endpoints, config.region, new_retries)
+        # The home shard also gets the calls for shards that do not exist, where no wait helps.
+        self._router.home = OneRound(config.endpoints)
         self._problem = "no node has answered yet"
         self._server: grpc.aio.Server | None = None
         self._stack = AsyncExitStack()
