@@ -15,9 +15,9 @@ HOME = "home"
 """The name of the first shard, which holds the map and never retires."""
 SHARD_MARK = "@shard."
 SHARD_NAME_PATTERN = "[a-z][a-z0-9-]{0,31}"
-_SHARDED_ID = re.compile(
-    rf"0[1-3][0-9A-HJKMNP-TV-Z]{{24}}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})"
-)
+_ULID = "0[1-3][0-9A-HJKMNP-TV-Z]{24}"
+_SHARDED_ID = re.compile(f"{_ULID}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})")
+_GENERATED_END = re.compile(f"-{_ULID}")
 
 
 def shard_of(request_id: str) -> str:
@@ -29,6 +29,11 @@ def shard_of(request_id: str) -> str:
 def request_id_in(shard: str, ulid: str) -> str:
     """Returns the id of a new request in a shard."""
     return ulid if shard == HOME else f"{ulid}{SHARD_MARK}{shard}"
+
+
+def is_generated(branch_id: str) -> bool:
+    """Returns whether a branch id is `<name>-<ULID>`. Any other may be in use in two shards."""
+    return _GENERATED_END.fullmatch(branch_id[-27:]) is not None
 
 
 class ShardState(enum.StrEnum):

@@ -152,6 +152,9 @@ TRANSFER_LEADERSHIP = _admin(
 INIT_CLUSTER = _admin("InitCluster", admin.InitClusterResponse, _answers.founded)
 LIST_SERVICES = _admin("ListServices", admin.ListServicesResponse, lambda page: page, CallKind.READ)
 SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answer, CallKind.READ)
+BRANCH_USES = _admin(
+    "CountBranchUses", admin.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
+)
 FORGET_SERVICE = _admin(
     "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
 )

@@ -368,14 +368,15 @@ class Client:
             region: The region in which the write is visible. Empty: closes a global branch.
             all_regions: Closes all regions at once. `region` must then be empty.
             request_id: The request of the branch. With several shards, a close without it goes to
-                all of them.
+                all of them. For a branch id that you chose, all of them must answer.
             await_registration: How long the node waits for an unknown branch. None: not at all.
             timeout: Timeout of the call with all its retries. None: the client's, plus
                 `await_registration`.
 
         Raises:
             BranchNotFound: The branch is unknown.
-            InvalidArgument: The branch does not have this region.
+            InvalidArgument: The branch does not have this region, or requests in several shards
+                have a branch with this id.
         """
         await_s = optional_seconds("await_registration", await_registration)
         close = pb.CloseSpec(branch_id=branch_id, region=region, all_regions=all_regions)

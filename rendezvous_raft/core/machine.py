@@ -764,6 +764,10 @@ class StateMachine:
             if new.branch_id in state.branches or new.branch_id in state.expired_branches:
                 # Callers have chosen the same id in two shards, and the state has room for one.
                 request.doubt = evidence.Doubt.FORGOTTEN.value
+                if (twin := state.branches.get(new.branch_id)) and twin.open_mask:
+                    # Nothing shows any more that a close may be meant for the other branch.
+                    self._before_change(state.requests[twin.request_id], None)
+                    state.requests[twin.request_id].doubt = request.doubt
                 continue
             opened = self._add_branch(request, new, at_ms)
             branch = state.branches[new.branch_id]

@@ -499,11 +499,11 @@ class Monitor:
             closer.may_delay = report and not is_partial
 
     def _closer_of(self, branch: BranchOpened) -> Closer:
-        return self._shards.closers[self._shards.owner_of(branch.request_id)]
+        return self._shards.closers[self._shards.closer_name(branch)]
 
     def _close(self, branch: BranchOpened) -> None:
-        request_id = branch.request_id if self._shards.are_several else ""
-        closer = self._closer_of(branch)
+        name = self._shards.closer_name(branch)
+        closer, request_id = self._shards.closers[name], "" if name == ALL else branch.request_id
         closer.close_soon(branch.branch_id, is_global=branch.is_global, request_id=request_id)
 
     def _close_visible(self) -> None:

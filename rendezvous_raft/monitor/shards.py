@@ -13,14 +13,15 @@ from dataclasses import replace
 from typing import Protocol
 
 from rendezvous_raft.monitor.closer import Closer
-from rendezvous_raft.monitor.ports import MetadataService, Selection, ShardedService
+from rendezvous_raft.monitor.ports import BranchOpened, MetadataService, Selection, ShardedService
 from rendezvous_raft.monitor.subscriber import Subscriber
-from rendezvous_raft.shard_map import HOME, shard_of
+from rendezvous_raft.shard_map import HOME, is_generated, shard_of
 
 MAP_INTERVAL_S = 2.0
 """How often a monitor asks for the shards. A new one waits for its subscription."""
 ALL = ""
-"""The name of the only subscription while the monitor knows of one shard at most."""
+"""The name of the only subscription while the monitor knows of one shard at most, and of the
+closer whose closes name no request."""
 
 
 class ShardsTarget(Protocol):
@@ -55,14 +56,24 @@ class Shards:
     @property
     def are_several(self) -> bool:
         """Whether the monitor knows of more than one shard."""
-        return ALL not in self.closers
+        return ALL not in self.subscribers
 
     def owner_of(self, request_id: str) -> str:
-        """Returns the name of the subscriber and the closer for the branches of a request."""
-        if ALL in self.closers:
+        """Returns the name of the subscriber for the branches of a request."""
+        if ALL in self.subscribers:
             return ALL
         name = shard_of(request_id)
-        return name if name in self.closers else HOME
+        return name if name in self.subscribers else HOME
+
+    def closer_name(self, branch: BranchOpened) -> str:
+        """Returns the name of the closer for a branch.
+
+        The marker of a chosen id may be from a request in another shard. So its close names no
+        request, and the node checks that only one uses the id.
+        """
+        if ALL in self.subscribers or not is_generated(branch.branch_id):
+            return ALL
+        return self.owner_of(branch.request_id)
 
     async def run(self) -> None:
         """Subscribes and closes until it is cancelled."""
@@ -83,7 +94,7 @@ class Shards:
         while True:
             found = await self._metadata.shards()
             names = found if len(found) > 1 else (ALL,)
-            if names != tuple(self.closers):
+            if names != tuple(self.subscribers):
                 return names
             await asyncio.sleep(MAP_INTERVAL_S)
 
@@ -93,4 +104,6 @@ class Shards:
             name: self._new_subscriber(metadata=metadata, selection=replace(selection, shard=name))
             for name in names
         }
-        self.closers = {name: self._new_closer(metadata=metadata) for name in names}
+        self.closers = {
+            name: self._new_closer(metadata=metadata) for name in dict.fromkeys((*names, ALL))
+        }

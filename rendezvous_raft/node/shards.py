@@ -7,7 +7,7 @@ shard that lacks a request must never conclude that nothing is open.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import hand_over
@@ -94,6 +94,17 @@ class Shards:
             raise BranchNotFound(
                 f"branch {branch_id} belongs to another request; nothing was changed"
             )
+
+    async def count_uses(self, branch_ids: Iterable[BranchId], *, deadline_s: float) -> list[int]:
+        """Returns for each id how many requests of this shard a close could be meant for."""
+        self._admission.refuse_new_calls()
+        state = await self.read(deadline_s=deadline_s)
+        self.refuse_when_sealed()  # the home shard may have adopted the same requests
+        # After a hand-over, an id can have both a branch and the tombstone of another.
+        return [
+            (one in state.branches) + (one in state.expired_branches) or int(one in state.look_ups)
+            for one in branch_ids
+        ]
 
     def refuse_when_sealed(self) -> None:
         """Raises `WrongShard` on a sealed shard."""

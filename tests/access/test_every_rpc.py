@@ -29,6 +29,7 @@ ALLOWED = {
         "RegisterRequest RegisterBranch RegisterBranches RegisterBranches2"
         " RegisterBranchesDatastores WaitRequest Wait": {"client"},
         "CloseBranch CloseBranches": {"monitor"},  # of a monitored branch of posts in eu
+        "CountBranchUses": {"client", *MONITORS},
         "Subscribe SubscribeBranches": {"monitor"},
         "CheckRequest CheckRequestByRegions CheckStatus FetchDependencies DescribeRequest"
         " WatchRequest GetNumPreventedInconsistencies": {"client", "viewer"},

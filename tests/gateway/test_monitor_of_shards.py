@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from routing_world import id_in, metric, until
+from structlog.testing import capture_logs
 
 from rendezvous_raft.monitor.custom import FunctionProbe
 from rendezvous_raft.monitor.monitor import Monitor
@@ -37,10 +38,13 @@ class Watched:
 
     async def follows(self, *names):
         monitor = self.monitor
-        await until(lambda: tuple(monitor._shards.closers) == names and monitor.statistics().ready)
+        await until(
+            lambda: tuple(monitor._shards.subscribers) == names and monitor.statistics().ready
+        )
 
-    async def write(self, shard):
-        return await self.client.register_branch("posts", regions=["eu"], request_id=id_in(shard))
+    async def write(self, shard, branch_id=None):
+        ids = {"request_id": id_in(shard), "branch_id": branch_id}
+        return await self.client.register_branch("posts", regions=["eu"], **ids)
 
     async def replicate(self, branch):
         """Returns when a reader may read the write."""
@@ -82,6 +86,18 @@ async def test_a_monitor_continues_without_the_home_shard_and_says_that_it_is_no
         await watched.replicate(await watched.write("s2"))
     await until(lambda: not watched.monitor.statistics().ready)
     assert watched.monitor.statistics().last_break
+
+
+async def test_the_marker_of_one_request_closes_no_branch_of_another(world):
+    home, _ = await world.shards("s2")
+    watched = Watched(world, home)
+    await watched.follows("home", "s2")
+    await watched.replicate(await watched.write("s2", "chosen"))
+    await until(lambda: watched.monitor.statistics().pending == 0)
+    with capture_logs() as logs:
+        twin = await watched.write("home", "chosen")
+        await until(lambda: any(one["event"] == "close_refused" for one in logs))
+    assert (await watched.client.wait_request(twin.request_id, timeout=0)).timed_out
 
 
 async def test_the_list_of_one_shard_removes_no_branch_of_another(world):

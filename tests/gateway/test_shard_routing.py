@@ -11,6 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 from routing_world import failure_of, id_in, metric, registration, until, waits_at
 
 from rendezvous_raft import (
+    AsyncClient,
     BranchNotFound,
     Client,
     CloseSpec,
@@ -19,12 +20,17 @@ from rendezvous_raft import (
     Status,
     SubscriptionEventKind,
     Unavailable,
+    VisibilityUnknown,
     current_context,
     use_context,
 )
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client._policy import CallKind, Outcome
+from rendezvous_raft.client.relay import OneRound
+from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.errors import WrongShard
 from rendezvous_raft.instrument import arrivals
-from rendezvous_raft.shard_map import shard_of
+from rendezvous_raft.shard_map import is_generated, shard_of
 from rendezvous_raft.types import identity_text
 
 NAMES = ("home", "s2", "s3")
@@ -107,6 +113,7 @@ async def test_a_gateway_spreads_requests_and_keeps_its_clients(world):
     stub, client = world.stub(gateway), world.sdk(gateway)
     answers = await asyncio.gather(*(stub.RegisterBranch(registration()) for _ in range(40)))
     assert {shard_of(one.request_id) for one in answers} == {"home", "s2"}
+    assert all(is_generated(one.branch_id) for one in answers)
     await post(client)
     assert shards_of_new_requests(client).keys() == {"home", "s2"}
     before = await metric(gateway, "gateway_calls_total", '"s2"')
@@ -152,6 +159,85 @@ async def test_a_close_is_not_found_only_if_every_shard_says_so(world):
     assert isinstance(answer.results[1].failure, Unavailable)
 
 
+async def is_open(client, context):
+    return (await client.wait_request(context.request_id, timeout=0)).timed_out
+
+
+async def test_a_close_without_a_request_never_closes_two_with_the_same_branch_id(world):
+    nodes = await world.shards("s2", "s3")
+    client = world.sdk(nodes[0])
+    twins = [(await post(client, id_in(name), branch_id="b"))[0] for name in ("home", "s3")]
+    for entry in (*nodes, await world.gateway(nodes[0])):
+        close = pb.CloseBranchRequest(close={"branch_id": "b", "region": "eu"})
+        _, message, metadata = await failure_of(world.stub(entry).CloseBranch(close))
+        assert "2 requests use the branch id b (in home, s3)" in message
+        assert metadata["rendezvous-retryable"] == "false"
+    ids = [(await post(client, id_in("s2"), branch_id=one))[1] for one in ("c", None)]
+    answer = await client.close_branches([CloseSpec(one, "eu") for one in ("b", *ids, "?!")])
+    assert [one.closed for one in answer.results] == [False, True, True, False]
+    assert [await is_open(client, one) for one in twins] == [True, True]
+    await client.close_branch("b", "eu", request_id=twins[1].request_id)
+    with pytest.raises(InvalidArgument, match="must name one"):  # it may be a retry of that close
+        await client.close_branch("b", "eu")
+    assert [await is_open(client, one) for one in twins] == [True, False]
+
+
+async def test_a_close_of_a_chosen_id_needs_the_answer_of_every_shard(world):
+    home, s2, s3 = await world.shards("s2", "s3")
+    client = world.sdk(home)
+    context, _ = await post(client, id_in("s2"), branch_id="b")
+    await s3.close()
+    for entry in (home, s2):  # the second one falls back to the home shard
+        (result,) = (await world.sdk(entry).close_branches([CloseSpec("b", "eu")])).results
+        assert isinstance(result.failure, Unavailable)
+        assert "the shard s3 cannot say" in result.failure.message
+    assert await is_open(client, context)
+    assert (await client.close_branch("b", "eu", request_id=context.request_id)).closed
+
+
+async def test_a_close_before_the_registration_releases_no_wait_in_another_shard(world):
+    home, s2 = await world.shards("s2")
+    client = world.sdk(home)
+    closing = asyncio.create_task(client.close_branch("b", "eu", await_registration=25))
+    await until(lambda: metric(home, "forwarded_calls_total"))
+    for name in ("home", "s2"):
+        waited = await client.wait_request(id_in(name), required_branches=["b"], timeout=0)
+        assert waited.timed_out
+    context, _ = await post(client, id_in("s2"), branch_id="b")
+    closed = await closing
+    assert (closed.closed, closed.cluster_identity) == (True, identity(s2))
+    assert not await is_open(client, context)
+
+
+async def test_a_gateway_and_a_node_say_the_same_about_missing_shards(world):
+    home, s2 = await world.shards("s2")
+    lost, _ = await post(world.sdk(home), id_in("s2"))
+    await s2.close()
+    await ShardAdmin(AsyncClient, home.grpc_address, timeout_s=0.5).retire("s2", force=True)
+    gateway = await world.gateway(home)
+    await until(lambda: gateway.ready().ok)
+    for entry in (home, gateway):
+        with use_context(lost), pytest.raises(VisibilityUnknown) as raised:
+            await world.sdk(entry).wait_request()
+        assert raised.value.details["cause"] == "shard_lost"
+        unknown = pb.WaitRequestRequest(request_id=id_in("s9"))
+        _, _, metadata = await failure_of(world.stub(entry).WaitRequest(unknown, timeout=300))
+        assert metadata["rendezvous-code"] == WrongShard.code
+
+
+def test_a_gateway_reports_a_hand_over_before_its_caller_gives_up():
+    plan = OneRound(["a:1"], awaits_hand_over=True).attempts(CallKind.READ, now=0, deadline=3)
+    ends_s = [next(plan).pause_s]
+
+    def refuse_all():
+        while True:
+            ends_s.append(ends_s[-1] + plan.send(Outcome(WrongShard(""), ends_s[-1])).pause_s)
+
+    with pytest.raises(WrongShard):
+        refuse_all()
+    assert 1 < ends_s[-1] < 2.5
+
+
 async def test_a_node_with_a_stale_map_overlooks_no_shard(world, monkeypatch):
     home, s2 = await world.shards("s2")
     other = await world.add(home, "s3")
@@ -165,6 +251,10 @@ async def test_a_node_with_a_stale_map_overlooks_no_shard(world, monkeypatch):
     context, branch_id = await post(world.sdk(home), id_in("s4"))
     assert (await world.sdk(s2).list_requests()).requests[0].request_id == context.request_id
     assert (await world.sdk(other).close_branch(branch_id, "eu")).closed
+    for name in ("s2", "s4"):
+        await post(world.sdk(home), id_in(name), branch_id="b")
+    with pytest.raises(InvalidArgument, match="in s2, s4"):
+        await world.sdk(s2).close_branch("b", "eu")
 
 
 async def test_a_list_covers_all_shards(world):

@@ -174,7 +174,42 @@ async def test_a_branch_id_that_two_shards_have_grants_nothing(world):
     assert await home.verdict(request_id, seen) == "forgotten"
     with pytest.raises(errors.BranchNotFound, match="another request"):
         await home.close("chosen", request_id=request_id)
-    assert await home.verdict("own", own_seen) == "blocked"
+    await home.close("chosen")  # nobody knows for which of the two
+    assert await home.verdict("own", own_seen) == "forgotten"
+
+
+async def test_an_expired_branch_and_a_look_up_count_as_uses_of_an_id(world):
+    shard, home = await world.add("s2"), world.home
+
+    def uses(cluster):
+        return cluster.node.shards.count_uses(["old", "wanted", "new"], deadline_s=float("inf"))
+
+    world.subscribe(shard)
+    await shard.register(world.new_request("s2"), "old")
+    await shard.close("old")
+    await world.jump(11 * MINUTE)
+    await shard.wait(world.new_request("s2"), required=["wanted"], timeout_s=1)
+    await home.register("own", "old")
+    assert await uses(shard) == [1, 1, 0]
+    await world.admin.retire("s2")
+    assert await uses(home) == [2, 0, 0]
+    with pytest.raises(errors.WrongShard):
+        await uses(shard)
+
+
+@pytest.mark.parametrize("name", ["home", "s2"])
+async def test_a_restored_shard_answers_as_a_single_cluster_does(world, name):
+    cluster = world.home if name == "home" else await world.add(name)
+    old, new = world.new_request(name), world.new_request(name)
+    await cluster.close((await cluster.register(old, world.ids.branch_id("shop"))).branch_id)
+    backup = cluster.backup()
+    seen = [await cluster.register(one, world.ids.branch_id("shop")) for one in (old, new)]
+    await cluster.restore(backup)
+    await world.jump(MINUTE)
+    assert await cluster.verdict(old, seen[0]) == "wrong_cluster"
+    assert await cluster.verdict(old, required=[seen[0].branch_id]) == "before_cluster"
+    assert await cluster.verdict(new) == "request_not_found"
+    assert await cluster.verdict(old) == "granted"  # see "What cannot be detected"
 
 
 async def test_a_restored_home_does_not_answer_under_the_retired_identity(world):
@@ -246,7 +281,10 @@ async def test_a_shard_that_was_given_up_grants_nothing(world):
     assert not refusal.value.definite
     await world.admin.retire("s2", force=True)
     await home.close((await home.register(request_id, "late")).branch_id)
-    assert await home.verdict(request_id, seen) == "wrong_cluster"
+    assert await home.verdict(request_id, seen) == "shard_lost"
+    assert await home.verdict("own", seen) == "wrong_cluster"
+    seen.cluster_identity, seen.revision = 0, 10**9  # as in a context of the first release
+    assert await home.verdict(request_id, seen) == "shard_lost"
     assert await home.verdict(request_id) == "shard_lost"
     assert await home.verdict(request_id, required=[branch_id]) == "shard_lost"
 

@@ -120,6 +120,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "ForgetService": _ADMINISTER,
         "GetShardMap": _FREE,
         "DescribeShard": _STATUS,
+        "CountBranchUses": Rule(Permission.CLOSE),
         "PutShard": _ADMINISTER,
         "SetShardNote": _ADMINISTER,
         "CopyShardMap": _ADMINISTER,

@@ -147,16 +147,22 @@ class Forwarder:
 def choose_ids(name: str, request: Any, call: Call, router: Router) -> None:
     """Fills in the ids that a registration lacks, as a node would. Every attempt then has them."""
     ids = call.ids(name)
-    if not request.request_id:
+
+    def is_free() -> bool:
         # An idempotency key must give the same id under every map, so its request lives at home.
-        is_free = router.map.version and call.idempotency_key() is None
-        request.request_id = router.place(_ids.request_id()) if is_free else ids.request_id()
+        return bool(router.map.version) and call.idempotency_key() is None
+
+    if not request.request_id:
+        request.request_id = router.place(_ids.request_id()) if is_free() else ids.request_id()
     branches = getattr(request, "branches", ())
     if name == "RegisterBranch" and request.HasField("branch"):
         branches = [request.branch]
     for index, branch in enumerate(branches):
         if not branch.branch_id:
-            branch.branch_id = ids.branch_id(branch.service, index)
+            service = branch.service
+            branch.branch_id = (
+                _ids.branch_id(service) if is_free() else ids.branch_id(service, index)
+            )
 
 
 def accept_batches(request: pb.SubscribeRequest, call: Call) -> None:

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.shards import Sharding
-from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.errors import InvalidArgument, Unavailable
 from rendezvous_raft.limits import (
+    BRANCHES_PER_CALL_MAX,
     PAGE_SIZE_MAX,
     SHARD_ENDPOINTS_MAX,
     SHARD_NOTE_BYTES_MAX,
@@ -22,6 +23,7 @@ from rendezvous_raft.limits import (
 from rendezvous_raft.server.api.fields import check_address, check_bytes, check_count, check_name
 from rendezvous_raft.server.api.rpcs import Rpc
 from rendezvous_raft.shard_map import SHARD_NAME_PATTERN, Shard, ShardMap, ShardState
+from rendezvous_raft.types import BranchId
 
 if TYPE_CHECKING:
     from rendezvous_raft.node.node import Node
@@ -37,6 +39,7 @@ def rpcs(store: Callable[[], Node], call_s: float) -> dict[str, Rpc]:
     return {
         "GetShardMap": Rpc(service.get_shard_map, call_s),
         "DescribeShard": Rpc(service.describe_shard, call_s),
+        "CountBranchUses": Rpc(service.count_branch_uses, call_s),
         "PutShard": Rpc(service.put_shard, call_s),
         "SetShardNote": Rpc(service.set_shard_note, call_s),
         "CopyShardMap": Rpc(service.copy_shard_map, call_s),
@@ -90,6 +93,18 @@ class ShardService:
             state_bytes=state.size_bytes,
             state_bytes_max=self._node.replicator.state_bytes_max,
         )
+
+    async def count_branch_uses(
+        self, request: pb.CountBranchUsesRequest, call: Call
+    ) -> pb.CountBranchUsesResponse:
+        """Counts the requests that use each id. Never answers in the name of another shard."""
+        shards, ids = self._node.shards, request.branch_ids
+        check_count(len(ids), "branch_ids", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
+        uses = await shards.count_uses(map(BranchId, ids), deadline_s=call.deadline_s)
+        if request.shard != shards.name:
+            raise Unavailable(f"this node does not belong to the shard {request.shard!r:.100}")
+        shard_map = types_pb2.ShardMap(**shards.map.message_fields())
+        return pb.CountBranchUsesResponse(uses=uses, shard_map=shard_map)
 
     async def put_shard(self, request: pb.PutShardRequest, call: Call) -> pb.PutShardResponse:
         """Adds a shard to the map, or changes one."""

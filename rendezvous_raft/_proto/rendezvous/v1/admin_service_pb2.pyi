@@ -827,6 +827,64 @@ class GetShardMapResponse(_message.Message):
 Global___GetShardMapResponse: _TypeAlias = GetShardMapResponse  # noqa: Y015
 
 @_typing.final
+class CountBranchUsesRequest(_message.Message):
+    """Request of CountBranchUses."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    BRANCH_IDS_FIELD_NUMBER: _builtins.int
+    shard: _builtins.str
+    """Name of the shard that must answer."""
+    @_builtins.property
+    def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 1,000 ids."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.str = ...,
+        branch_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountBranchUsesRequest: _TypeAlias = CountBranchUsesRequest  # noqa: Y015
+
+@_typing.final
+class CountBranchUsesResponse(_message.Message):
+    """Response of CountBranchUses."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USES_FIELD_NUMBER: _builtins.int
+    SHARD_MAP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def uses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each id: the requests that have registered it, have expired with it, or require it."""
+
+    @_builtins.property
+    def shard_map(self) -> _types_pb2.ShardMap:
+        """The map, or the shard's copy of it."""
+
+    def __init__(
+        self,
+        *,
+        uses: _abc.Iterable[_builtins.int] | None = ...,
+        shard_map: _types_pb2.ShardMap | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map", "uses", b"uses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountBranchUsesResponse: _TypeAlias = CountBranchUsesResponse  # noqa: Y015
+
+@_typing.final
 class DescribeShardRequest(_message.Message):
     """Request of DescribeShard."""
 

@@ -96,6 +96,11 @@ class AdminServiceStub(object):
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.SerializeToString,
                 response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.FromString,
                 _registered_method=True)
+        self.CountBranchUses = channel.unary_unary(
+                '/rendezvous.v1.AdminService/CountBranchUses',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesResponse.FromString,
+                _registered_method=True)
         self.PutShard = channel.unary_unary(
                 '/rendezvous.v1.AdminService/PutShard',
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.PutShardRequest.SerializeToString,
@@ -225,6 +230,15 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CountBranchUses(self, request, context):
+        """Counts the requests of a shard that use some branch ids, with every acknowledged change.
+
+        A node asks all shards before it passes on a close that names no request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PutShard(self, request, context):
         """Adds a shard to the map, or changes one. Call it on the home shard.
 
@@ -330,6 +344,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DescribeShard,
                     request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.FromString,
                     response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.SerializeToString,
+            ),
+            'CountBranchUses': grpc.unary_unary_rpc_method_handler(
+                    servicer.CountBranchUses,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesResponse.SerializeToString,
             ),
             'PutShard': grpc.unary_unary_rpc_method_handler(
                     servicer.PutShard,
@@ -682,6 +701,33 @@ class AdminService(object):
             '/rendezvous.v1.AdminService/DescribeShard',
             rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.SerializeToString,
             rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CountBranchUses(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/CountBranchUses',
+            rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesResponse.FromString,
             options,
             channel_credentials,
             insecure,

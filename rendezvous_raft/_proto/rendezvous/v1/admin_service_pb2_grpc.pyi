@@ -77,6 +77,11 @@ class AdminServiceStub:
     """Returns the newest map of the shards that this node has. Works without a leader."""
     DescribeShard: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeShardRequest, _admin_service_pb2.DescribeShardResponse]
     """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+    CountBranchUses: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CountBranchUsesRequest, _admin_service_pb2.CountBranchUsesResponse]
+    """Counts the requests of a shard that use some branch ids, with every acknowledged change.
+
+    A node asks all shards before it passes on a close that names no request.
+    """
     PutShard: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PutShardRequest, _admin_service_pb2.PutShardResponse]
     """Adds a shard to the map, or changes one. Call it on the home shard.
 
@@ -148,6 +153,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns the newest map of the shards that this node has. Works without a leader."""
     DescribeShard: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeShardRequest, _admin_service_pb2.DescribeShardResponse]  # type: ignore[assignment]
     """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+    CountBranchUses: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CountBranchUsesRequest, _admin_service_pb2.CountBranchUsesResponse]  # type: ignore[assignment]
+    """Counts the requests of a shard that use some branch ids, with every acknowledged change.
+
+    A node asks all shards before it passes on a close that names no request.
+    """
     PutShard: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PutShardRequest, _admin_service_pb2.PutShardResponse]  # type: ignore[assignment]
     """Adds a shard to the map, or changes one. Call it on the home shard.
 
@@ -288,6 +298,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.DescribeShardResponse, _abc.Awaitable[_admin_service_pb2.DescribeShardResponse]]:
         """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+
+    @_abc_1.abstractmethod
+    def CountBranchUses(
+        self,
+        request: _admin_service_pb2.CountBranchUsesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.CountBranchUsesResponse, _abc.Awaitable[_admin_service_pb2.CountBranchUsesResponse]]:
+        """Counts the requests of a shard that use some branch ids, with every acknowledged change.
+
+        A node asks all shards before it passes on a close that names no request.
+        """
 
     @_abc_1.abstractmethod
     def PutShard(

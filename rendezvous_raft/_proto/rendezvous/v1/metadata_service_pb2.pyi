@@ -396,7 +396,9 @@ class CloseSpec(_message.Message):
     all_regions: _builtins.bool
     """Whether to close the branch in all of its regions at once. `region` must then be empty."""
     request_id: _builtins.str
-    """Id of the request of the branch, which names its shard; empty: the close goes to all shards."""
+    """Id of the request of the branch, which names its shard; empty: the close goes to all shards,
+    and fails with INVALID_ARGUMENT if several requests use an id that is not `<name>-<ULID>`.
+    """
     def __init__(
         self,
         *,
