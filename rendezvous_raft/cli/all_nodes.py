@@ -138,7 +138,7 @@ async def shards_at(session: Session) -> tuple[Shard, ...]:
     Raises:
         InvalidArgument: A gateway has answered. Its map does not say where the shards are.
     """
-    shards = await _mapped_shards(session)
+    shards = await mapped_shards(session)
     if shards and not any(shard.addresses for shard in shards):
         raise InvalidArgument.for_field(
             "endpoints", "this is a gateway, which does not name the nodes of shards; call a node"
@@ -146,7 +146,8 @@ async def shards_at(session: Session) -> tuple[Shard, ...]:
     return shards
 
 
-async def _mapped_shards(session: Session) -> tuple[Shard, ...]:
+async def mapped_shards(session: Session) -> tuple[Shard, ...]:
+    """Does what `shards_at` does, but also asks a gateway. Its shards have no endpoints."""
     async with session.connect(session.endpoints) as client:
         found = await client.shard_map(timeout=ASK_TIMEOUT_S * len(session.endpoint_list))
     home = found.get(HOME)
@@ -269,7 +270,7 @@ async def report_of_all_nodes(
     does not is part of the result, with its problem.
     """
     if (name := shard_of(description.request_id)) != HOME:
-        shards = {shard.name: shard for shard in await _mapped_shards(session)}
+        shards = {shard.name: shard for shard in await mapped_shards(session)}
         if owner := shards.get(name) or shards.get(HOME):
             if not owner.addresses:  # a gateway has answered
                 return RequestReport.of_one_node(description)

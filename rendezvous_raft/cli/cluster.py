@@ -34,7 +34,7 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.client import MemberSpec
 from rendezvous_raft.client.results import ClusterDescription, DigestResult, MemberDescription
-from rendezvous_raft.errors import AlreadyExists, RendezvousError, Unavailable
+from rendezvous_raft.errors import AlreadyExists, InvalidArgument, RendezvousError, Unavailable
 from rendezvous_raft.shard_map import HOME
 from rendezvous_raft.types import Standing
 
@@ -316,6 +316,7 @@ class _MemberDigest:
     name: str
     result: DigestResult | None
     problem: str
+    is_up: bool = True
 
 
 @cluster.command(epilog=examples("rendezvous cluster digest"))
@@ -335,7 +336,7 @@ def digest(ctx: click.Context) -> None:
     for entry in found:
         if entry.result:
             by_revision.setdefault(entry.result.revision, set()).add(entry.result.digest)
-    if not by_revision:
+    if not any(entry.is_up for entry in found):
         raise _no_node(session)
     diverged = any(len(digests) > 1 for digests in by_revision.values())
     rows = tuple(
@@ -403,7 +404,7 @@ async def _digest(
     """Returns the digest of a member, at the revision of the newest one or later."""
     name = answer.name or answer.address
     if answer.status is None or newest is None:
-        return _MemberDigest(name, None, answer.problem)
+        return _MemberDigest(name, None, answer.problem, is_up=False)
     try:
         async with session.connect(answer.address) as client:
             result = await client.digest(
@@ -411,6 +412,8 @@ async def _digest(
                 cluster_identity=newest.cluster_identity,
                 timeout=ASK_TIMEOUT_S,
             )
+    except InvalidArgument:
+        raise  # the endpoint is a gateway
     except RendezvousError as error:
         return _MemberDigest(name, None, reason_at(answer.address, error))
     return _MemberDigest(name, result, "")

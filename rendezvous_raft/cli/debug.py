@@ -17,14 +17,21 @@ import tarfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
 import click
 
-from rendezvous_raft.cli.all_nodes import ASK_TIMEOUT_S, MemberAnswer, ask_members, newest_status
+from rendezvous_raft.cli.all_nodes import (
+    ASK_TIMEOUT_S,
+    MemberAnswer,
+    ask_members,
+    newest_status,
+    session_for,
+    shards_at,
+)
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table, to_json
 from rendezvous_raft.cli.session import (
@@ -37,9 +44,12 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
+from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.inputs import expand_path
 from rendezvous_raft.limits import NODE_NAME_PATTERN
+from rendezvous_raft.shard_map import SHARD_NAME_PATTERN, Shard
 from rendezvous_raft.tls.client_files import ClientTlsFiles
+from rendezvous_raft.types import identity_text
 
 PAGE_BYTES_MAX = 16 * 1024 * 1024
 STATUS, STATUSZ, SETTINGS = "status.json", "statusz.json", "settings.json"
@@ -57,8 +67,20 @@ class _Member:
     http_address: str
     directory: str
     scheme: str = "http"
+    shard: str = ""
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
     reasons: dict[str, str] = field(default_factory=dict[str, str])
+
+    @property
+    def title(self) -> str:
+        """What messages call it. The members of two shards may have the same name."""
+        name = self.answer.name or self.answer.address
+        return f"{self.shard}/{name}" if self.shard else name
+
+    def move_to(self, shard: str) -> None:
+        """Notes its shard, whose name must not lead out of the archive's directory either."""
+        self.shard = shard if re.fullmatch(SHARD_NAME_PATTERN, shard) else "unknown"
+        self.directory = f"shards/{self.shard}/{self.directory}"
 
     @property
     def missing(self) -> dict[str, str]:
@@ -98,8 +120,8 @@ BUNDLE_EPILOG = examples(
 def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
     """Write status, metrics and masked settings of all members to FILE, a new .tar.gz archive.
 
-    The archive holds no keys, no passwords and no requests. It does hold addresses, paths, and the
-    names of services and regions, so only its owner can read it.
+    It covers all shards. The archive holds no keys, no passwords and no requests. It does hold
+    addresses, paths, and the names of services and regions, so only its owner can read it.
     """
     session = session_of(ctx)
     if timeout <= 0:
@@ -110,8 +132,8 @@ def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             with os.fdopen(descriptor, "wb") as opened:
-                members = run(session, lambda: _collect(session, timeout), writes=False)
-                summary = _summary(members, now)
+                members, is_all = run(session, lambda: _collect(session, timeout), writes=False)
+                summary = _summary(members, now, members_known=is_all)
                 _write_archive(opened, summary, members)
         except BaseException:
             file.unlink(missing_ok=True)
@@ -129,8 +151,10 @@ def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
     if summary["complete"]:
         session.note(f"wrote {file}")
         return
-    names = ", ".join(one.answer.name or one.answer.address for one in members if one.missing)
-    unknown = "" if summary["members_known"] else "; no node has named the members of the cluster"
+    names = (
+        ", ".join(one.title for one in members if one.missing) or "other shards, if there are any"
+    )
+    unknown = "" if is_all else "; no node has named the members of the cluster"
     raise fail(
         session,
         f"the bundle is incomplete: it lacks data of {names}{unknown}",
@@ -143,11 +167,17 @@ def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
 def _row(member: _Member) -> tuple[str, ...]:
     collected = f"{len(member.files)} of {len(FILES)} files"
     problem = "; ".join(dict.fromkeys(member.missing.values()))
-    return member.answer.name, member.answer.address, collected, problem
+    return (
+        member.title if member.shard else member.answer.name,
+        member.answer.address,
+        collected,
+        problem,
+    )
 
 
-def _summary(members: Sequence[_Member], now: datetime) -> dict[str, object]:
-    members_known = any(one.answer.status for one in members)
+def _summary(
+    members: Sequence[_Member], now: datetime, *, members_known: bool
+) -> dict[str, object]:
     return {
         "complete": members_known and not any(one.missing for one in members),
         "members_known": members_known,
@@ -163,6 +193,7 @@ def _summary(members: Sequence[_Member], now: datetime) -> dict[str, object]:
                 "directory": one.directory if one.files else None,
                 "files": sorted(one.files),
                 "missing": one.missing,
+                **({"shard": one.shard} if one.shard else {}),
             }
             for one in members
         ],
@@ -184,9 +215,50 @@ def _json(value: object) -> bytes:
     return json.dumps(to_json(value), indent=2).encode() + b"\n"
 
 
-async def _collect(session: Session, timeout_s: float) -> list[_Member]:
-    """Asks all members at once. Returns what has arrived after `timeout_s` at the latest."""
+async def _collect(session: Session, timeout_s: float) -> tuple[list[_Member], bool]:
+    """Asks the members of all shards at once, for `timeout_s` at most.
+
+    Returns what has arrived, and whether nodes have named all members.
+    """
     deadline = asyncio.get_running_loop().time() + timeout_s
+    own = await _find_members(session, timeout_s, deadline)
+    statuses = {one.answer.address: one.answer.status for one in own if one.answer.status}
+    identities = {status.cluster_identity for status in statuses.values()}
+
+    async def add_pages(members: list[_Member]) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await asyncio.gather(*(_collect_pages(one, session.tls) for one in members))
+
+    async def members_of(shard: Shard) -> list[_Member]:
+        members = own
+        if identity_text(shard.identity) not in identities or len(identities) > 1:
+            members = await _find_members(session_for(session, shard), timeout_s, deadline)
+            await add_pages(members)
+        for one in members:
+            one.move_to(shard.name)
+        return members
+
+    async def of_shards() -> list[list[_Member]] | None:
+        try:
+            async with asyncio.timeout_at(deadline):
+                shards = await shards_at(replace(session, endpoints=",".join(statuses)))
+        except InvalidArgument:
+            raise  # the endpoint is a gateway
+        except (TimeoutError, RendezvousError):
+            return None
+        return await asyncio.gather(*map(members_of, shards))
+
+    _, groups = await asyncio.gather(add_pages(own), of_shards() if statuses else asyncio.sleep(0))
+    if groups is None:
+        return own, False
+    if not any(group is own for group in groups):
+        groups.insert(0, own)
+    is_all = all(any(one.answer.status for one in group) for group in groups)
+    return [one for group in groups for one in group], is_all
+
+
+async def _find_members(session: Session, timeout_s: float, deadline: float) -> list[_Member]:
     try:
         async with asyncio.timeout_at(deadline):
             # Each round of asking may wait for a silent member, and the pages need time too.
@@ -194,11 +266,7 @@ async def _collect(session: Session, timeout_s: float) -> list[_Member]:
     except TimeoutError:
         late = "no list of members before the end of --timeout"
         answers = tuple(MemberAnswer(one, "", "", None, late) for one in session.endpoint_list)
-    members = _members(answers)
-    with suppress(TimeoutError):
-        async with asyncio.timeout_at(deadline):
-            await asyncio.gather(*(_collect_pages(one, session.tls) for one in members))
-    return members
+    return _members(answers)
 
 
 def _members(answers: Sequence[MemberAnswer]) -> list[_Member]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import click
 
-from rendezvous_raft.cli.all_nodes import RequestReport, report_of_all_nodes
+from rendezvous_raft.cli.all_nodes import RequestReport, mapped_shards, report_of_all_nodes
 from rendezvous_raft.cli.options import (
     freshness_options,
     revision_text,
@@ -23,6 +25,8 @@ from rendezvous_raft.cli.session import (
     Session,
     confirm,
     examples,
+    fail,
+    in_plain_words,
     run,
     same_command,
     session_of,
@@ -37,12 +41,15 @@ from rendezvous_raft.client.results import (
     RegionStatuses,
     RegisterRequestResult,
     RequestDescription,
+    RequestPage,
     RequestSummary,
     ScopeDescription,
 )
-from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.context import current_context, use_context
+from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
 from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
-from rendezvous_raft.types import Consistency, Status
+from rendezvous_raft.shard_map import HOME, Shard
+from rendezvous_raft.types import Consistency, Status, identity_text
 
 LIST_MAX = 10_000
 SERVICES_SHOWN_MAX = 2
@@ -158,6 +165,7 @@ def show(
 @click.option(
     "--service", default="", metavar="NAME", help="Only requests with a branch of this service."
 )
+@click.option("--shard", default="", metavar="NAME", help="Only the requests of this shard.")
 @click.option(
     "--limit",
     type=click.IntRange(1, LIST_MAX),
@@ -182,29 +190,44 @@ def list_(
     *,
     status: str | None,
     service: str,
+    shard: str,
     limit: int,
     page_token: str,
     timeout: float,
     consistency: Consistency | None,
     min_revision: int | None,
 ) -> None:
-    """List requests, oldest first."""
-    session = session_of(ctx)
+    """List requests, oldest first, one shard after the other.
 
-    async def work() -> tuple[Sequence[RequestSummary], str]:
+    Exit status 1: a shard does not answer, so the list has only the requests of the others.
+    """
+    session, listing = session_of(ctx), _Listing(limit)
+
+    async def work() -> None:
         async with session.connect(session.endpoints) as client:
-            return await _pages(
-                client,
-                Status(status) if status else None,
-                service,
-                limit=limit,
-                page_token=page_token,
-                timeout_s=timeout,
+            is_sharded = (await client.shard_map(timeout=timeout)).version
+            shards = await mapped_shards(session) if is_sharded else ()
+            if shard not in {"", HOME, *(one.name for one in shards)}:
+                raise InvalidArgument.for_field("--shard", f"no shard is named {shard!r}")
+            ask = partial(
+                client.list_requests,
+                status=Status(status) if status else None,
+                service=service,
+                timeout=timeout,
                 consistency=consistency,
                 min_revision=min_revision,
             )
+            if shard or len(shards) < 2:
+                await listing.add(partial(ask, shard=shard), page_token)
+            else:
+                await listing.add_shards(ask, shards, page_token)
 
-    found, next_token = run(session, work, writes=False)
+    run(session, work, writes=False)
+    _print_list(session, listing)
+
+
+def _print_list(session: Session, listing: _Listing) -> None:
+    found, next_token, missing = listing.found, listing.next_token, listing.missing
     rows = tuple(
         (
             summary.request_id,
@@ -218,7 +241,8 @@ def list_(
     )
     headings = ("request", "status", "branches", "open", "services", "registered")
     session.print_answer(
-        {"requests": found, "complete": not next_token, "next_page_token": next_token},
+        {"requests": found, "complete": not (next_token or missing), "next_page_token": next_token}
+        | ({"missing_shards": missing} if missing else {}),
         Table(headings, rows),
         lines=found,
         text=_list_lines(found),
@@ -226,6 +250,14 @@ def list_(
     if next_token:
         session.note(
             f"there are more requests; to continue the list, add --page-token {next_token}"
+        )
+    if missing:
+        causes = ", ".join(f"{name} ({cause})" for name, cause in missing.items())
+        raise fail(
+            session,
+            f"the list lacks requests of these shards: {causes}",
+            next_step="see `rendezvous check health`; --shard NAME lists one shard",
+            exit_code=ExitCode.FAILED,
         )
 
 
@@ -248,35 +280,49 @@ def _list_lines(found: Sequence[RequestSummary]) -> list[str]:
     return table_lines(Table(("request", "status", "open", "age", "services"), rows))
 
 
-async def _pages(
-    client: AsyncClient,
-    status: Status | None,
-    service: str,
-    *,
-    limit: int,
-    page_token: str,
-    timeout_s: float,
-    consistency: Consistency | None,
-    min_revision: int | None,
-) -> tuple[list[RequestSummary], str]:
-    """Returns up to `limit` requests, and the token to continue. No token: there are no more."""
-    found: list[RequestSummary] = []
-    token = page_token
-    while len(found) < limit:
-        page = await client.list_requests(
-            status=status,
-            service=service,
-            page_size=min(limit - len(found), PAGE_MAX),
-            page_token=token,
-            timeout=timeout_s,
-            consistency=consistency,
-            min_revision=min_revision,
-        )
-        found += page.requests
-        token = page.next_page_token
-        if not token:
-            break
-    return found, token
+@dataclass(slots=True)
+class _Listing:
+    """Collects up to `limit` requests."""
+
+    limit: int
+    found: list[RequestSummary] = field(default_factory=list[RequestSummary])
+    next_token: str = ""
+    """Continues the list. Empty: there are no more."""
+    missing: dict[str, str] = field(default_factory=dict[str, str])
+    """Why each of these shards has not answered."""
+
+    async def add(self, ask: Callable[..., Awaitable[RequestPage]], token: str) -> None:
+        """Adds the pages from a token on."""
+        while room := max(0, self.limit - len(self.found)):
+            page = await ask(page_size=min(room, PAGE_MAX), page_token=token)
+            self.found += page.requests
+            if not (token := page.next_page_token):
+                break
+        self.next_token = token
+
+    async def add_shards(
+        self, ask: Callable[..., Awaitable[RequestPage]], shards: Sequence[Shard], token: str
+    ) -> None:
+        """Adds each shard that answers. A token is `SHARD:TOKEN`, as that of a node."""
+        first, _, token = token.partition(":") if ":" in token else (HOME, "", token)
+        names, context = [one.name for one in shards], current_context()
+        if first not in names:
+            raise InvalidArgument.for_field("--page-token", "its shard has retired; start again")
+        for shard in shards[names.index(first) :]:
+            if len(self.found) < self.limit:
+                # A revision means something only in the shard that it is from.
+                is_own = context and context.cluster_identity == identity_text(shard.identity)
+                there = partial(ask, shard=shard.name, **({} if is_own else {"min_revision": None}))
+                try:
+                    with nullcontext() if is_own else use_context(None):
+                        await self.add(there, token)
+                except Unavailable as error:
+                    in_plain_words(error)
+                    self.missing[shard.name] = error.message
+                if not (token := self.next_token):
+                    continue
+            self.next_token = f"{shard.name}:{token}"
+            return
 
 
 @request.command(epilog=examples("rendezvous request check r1 --service post-storage --region us"))

@@ -76,6 +76,20 @@ def _positive(number: float) -> float:
     return number
 
 
+def _share(name: str, default: float, most: float, text: str) -> _Decorator:
+    def parse(typed: str) -> float:
+        number, percent, rest = typed.strip().partition("%")
+        with suppress(ValueError):
+            if not rest and 0.01 <= (share := float(number) / (100 if percent else 1)) <= most:
+                return share
+        raise ValueError(f"must be from 1% to {most:.0%}, or from 0.01 to {most:g}, not {typed!r}")
+
+    text = f"{text}  [default: {default:.0%}]"
+    return click.option(
+        name, default=str(default), callback=_parsed(parse), metavar="SHARE", help=text
+    )
+
+
 def _duration(name: str, default: str, text: str) -> _Decorator:
     text = f"{text}  [default: {default}]"
     return click.option(
@@ -86,15 +100,7 @@ def _duration(name: str, default: str, text: str) -> _Decorator:
 def _load_options(command: Any) -> Any:
     for option in (
         _duration("--window", "1m", "Average the load over this time: four scrapes or more."),
-        click.option(
-            "--target",
-            type=click.FloatRange(0.01, 1),
-            default=0.6,
-            show_default=True,
-            callback=_parsed(_positive),
-            metavar="SHARE",
-            help="Share of its ceiling that each instance should use.",
-        ),
+        _share("--target", 0.6, 1, "Share of its ceiling that each instance should use."),
         click.option(
             "--ceilings",
             type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -195,14 +201,8 @@ RUN_EPILOG = examples(
 )
 @_count("--min-shards", 1, "The fewest shards, with the home shard.")
 @_count("--max-shards", 4, "The most shards, with the home shard.")
-@click.option(
-    "--hysteresis",
-    type=click.FloatRange(0.01, 0.9),
-    default=0.25,
-    show_default=True,
-    callback=_parsed(_positive),
-    metavar="SHARE",
-    help="Retire a shard only if the others stay this share below the target.",
+@_share(
+    "--hysteresis", 0.25, 0.9, "Retire a shard only if the others stay this share below the target."
 )
 @_duration("--cool-down", "2m", "Pause after each step.")
 @_duration("--shrink-after", "15m", "Retire a shard when it has been spare for so long.")

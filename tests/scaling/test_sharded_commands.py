@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import tarfile
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -68,7 +69,18 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
         for one in found["shards"]:
             assert hashlib.sha256(Path(one["file"]).read_bytes()).hexdigest() == one["sha256"]
 
+        status, found = ask(other, "debug", "bundle", str(tmp_path / "d"))
+        assert (status, found["complete"]) == (0, True)
+        with tarfile.open(tmp_path / "d") as archive:
+            assert {one for one in archive.getnames() if "metrics" in one} == {
+                "rendezvous-debug/shards/home/members/n1/metrics.txt",
+                "rendezvous-debug/shards/s2/members/s2-n1/metrics.txt",
+            }
+
         os.kill(other["pid"], signal.SIGKILL)
+        status, found = ask(home, "debug", "bundle", str(tmp_path / "e"), "--timeout", "8s")
+        lacking = [one["shard"] for one in found["members"] if one["missing"]]
+        assert (status, found["complete"], lacking) == (1, False, ["s2"])
         status, found = ask(home, "check", "health")
         assert (status, [one["healthy"] for one in found["members"]]) == (1, [True, False])
         status, found = ask(home, "snapshot", "save", str(tmp_path / "c"))
@@ -85,6 +97,9 @@ def test_status_lists_and_backups_cover_all_shards(tmp_path):
         ("plan", 1, "no metrics from http://127.0.0.1"),
         ("plan --prometheus localhost", 2, "must begin with http://"),
         ("plan --target nan", 2, "--target"),
+        ("plan --target 60%", 1, "no metrics from"),
+        ("plan --target 60", 2, "from 1% to 100%"),
+        ("run --hysteresis 95%", 2, "from 1% to 90%"),
         ("run", 2, "either --provider or --local"),
         ("run --provider no-such-program", 2, "does not begin with a program"),
         ("run --local x --min-shards 5", 2, "above --max-shards"),
