@@ -100,11 +100,15 @@ class Shards:
         self._admission.refuse_new_calls()
         state = await self.read(deadline_s=deadline_s)
         self.refuse_when_sealed()  # the home shard may have adopted the same requests
-        # After a hand-over, an id can have both a branch and the tombstone of another.
         return [
             (one in state.branches) + (one in state.expired_branches) or int(one in state.look_ups)
             for one in branch_ids
         ]
+
+    def has_twins(self, branch_id: BranchId) -> bool:
+        """Returns whether a hand-over has left both a branch and a tombstone with this id."""
+        state = self._replicator.state.state
+        return branch_id in state.branches and branch_id in state.expired_branches
 
     def refuse_when_sealed(self) -> None:
         """Raises `WrongShard` on a sealed shard."""

@@ -182,6 +182,17 @@ async def test_a_close_without_a_request_never_closes_two_with_the_same_branch_i
     assert [await is_open(client, one) for one in twins] == [True, False]
 
 
+async def test_an_expired_twin_counts_after_the_last_shard_has_retired(world):
+    home, s2 = await world.shards("s2")
+    client, state = world.sdk(home), s2.node.replicator.state.state
+    context, _ = await post(client, "at-home", branch_id="b")
+    state.expired_branches.add(["b"], state.time_ms)
+    await world.admin.retire("s2")
+    with pytest.raises(InvalidArgument, match="must name one"):
+        await client.close_branch("b", "eu")
+    assert await is_open(client, context)
+
+
 async def test_a_close_of_a_chosen_id_needs_the_answer_of_every_shard(world):
     home, s2, s3 = await world.shards("s2", "s3")
     client = world.sdk(home)

@@ -130,7 +130,9 @@ class Routing:
         if name in {"ListRequests", "Subscribe"} and shard not in {ANY, HOME}:
             self._check_known(shard)
         if shard == ANY and name.startswith("Close") and len(self._names()) == 1:
-            shard = HOME
+            closes = request.closes if name == "CloseBranches" else [request.close]
+            chosen = (one.branch_id for one in closes if not is_generated(one.branch_id))
+            shard = ANY if any(map(self.shards.has_twins, chosen)) else HOME
         if shard != ANY:
             response = await self._at(shard, name, request, call)
         elif name == "CloseBranch":
