@@ -154,9 +154,10 @@ async def test_a_close_is_not_found_only_if_every_shard_says_so(world):
     assert isinstance(answer.results[2].failure, BranchNotFound)
     assert (answer.revision, answer.cluster_identity) == (0, "")
     await nodes[2].close()
-    answer = await client.close_branches(closes[1:])
-    assert answer.results[0].already_closed
-    assert isinstance(answer.results[1].failure, Unavailable)
+    for entry in nodes[:2]:
+        answer = await world.sdk(entry).close_branches(closes[1:])
+        assert answer.results[0].already_closed
+        assert isinstance(answer.results[1].failure, Unavailable)
 
 
 async def is_open(client, context):

@@ -239,21 +239,31 @@ class Routing:
 
         best: dict[int, pb.CloseResult] = {}
         owners: list[pb.CloseBranchesResponse] = []
+
+        def take(parts: list[_Part]) -> None:
+            for places, answer in parts:
+                for index, result in zip(places, answer.results, strict=True):
+                    best[index] = max(best.get(index, result), result, key=_weight)
+                if not all(result.HasField("failure") for result in answer.results):
+                    owners.append(answer)
+
         tasks = [asyncio.create_task(close_at(name)) for name in indexes]
         if chosen:
             patience_s = closing.await_registration_s
-            tasks.append(asyncio.create_task(self._close_chosen(chosen, request, call, patience_s)))
+            tasks.append(
+                asyncio.create_task(self._find_and_close(chosen, request, call, patience_s))
+            )
         try:
             for ending in asyncio.as_completed(tasks):
-                for places, answer in await ending:
-                    for index, result in zip(places, answer.results, strict=True):
-                        best[index] = max(best.get(index, result), result, key=_weight)
-                    if not all(result.HasField("failure") for result in answer.results):
-                        owners.append(answer)
+                take(await ending)
                 if sum(not one.HasField("failure") for one in best.values()) == len(request.closes):
                     break
         finally:
             await _cancel(tasks)
+        unfound = [i for i in best if not (_weight(best[i]) or request.closes[i].request_id)]
+        if unfound and self.shards.name != HOME:
+            # This node falls back to the home shard, which may have answered for one that is down.
+            take(await self._find_and_close(unfound, request, call, 0.0))
         if not set(self._names()) <= set(names):
             missed = pb.CloseResult(failure=to_failure(Unavailable("a shard has joined; retry")))
             best = {index: max(result, missed, key=_weight) for index, result in best.items()}
@@ -263,10 +273,10 @@ class Routing:
             response.cluster_identity = owners[0].cluster_identity
         return response
 
-    async def _close_chosen(
+    async def _find_and_close(
         self, places: list[int], request: pb.CloseBranchesRequest, call: Call, patience_s: float
     ) -> list[_Part]:
-        """Sends each close of a chosen id to the only shard that uses it, as soon as one does."""
+        """Sends each close to the only shard that uses its id, as soon as one does."""
         now_s, pause_s, parts = time.monotonic(), REGISTRATION_PAUSE_S_MIN, list[_Part]()
         end_s = min(now_s + patience_s, max(now_s, call.deadline_s - MAP_TIMEOUT_S / 4))
         # A close that waited in a shard would close whichever branch gets this id there.
