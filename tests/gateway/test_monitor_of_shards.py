@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from routing_world import id_in, metric, until
@@ -92,8 +93,10 @@ async def test_the_marker_of_one_request_closes_no_branch_of_another(world):
     home, _ = await world.shards("s2")
     watched = Watched(world, home)
     await watched.follows("home", "s2")
+    watched.monitor.closed = closed = Mock(wraps=watched.monitor.closed)
     await watched.replicate(await watched.write("s2", "chosen"))
-    await until(lambda: watched.monitor.statistics().pending == 0)
+    # A later report of this close would make the monitor drop the twin without a look.
+    await until(lambda: closed.called and watched.monitor.statistics().closing == 0)
     with capture_logs() as logs:
         twin = await watched.write("home", "chosen")
         await until(lambda: any(one["event"] == "close_refused" for one in logs))
