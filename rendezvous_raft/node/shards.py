@@ -7,7 +7,7 @@ shard that lacks a request must never conclude that nothing is open.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import hand_over
@@ -94,6 +94,21 @@ class Shards:
             raise BranchNotFound(
                 f"branch {branch_id} belongs to another request; nothing was changed"
             )
+
+    async def count_uses(self, branch_ids: Iterable[BranchId], *, deadline_s: float) -> list[int]:
+        """Returns for each id how many requests of this shard a close could be meant for."""
+        self._admission.refuse_new_calls()
+        state = await self.read(deadline_s=deadline_s)
+        self.refuse_when_sealed()  # the home shard may have adopted the same requests
+        return [
+            (one in state.branches) + (one in state.expired_branches) or int(one in state.look_ups)
+            for one in branch_ids
+        ]
+
+    def has_twins(self, branch_id: BranchId) -> bool:
+        """Returns whether a hand-over has left both a branch and a tombstone with this id."""
+        state = self._replicator.state.state
+        return branch_id in state.branches and branch_id in state.expired_branches
 
     def refuse_when_sealed(self) -> None:
         """Raises `WrongShard` on a sealed shard."""
