@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
@@ -38,6 +38,10 @@ TRAILER_BYTES_MAX = 4_096
 SINGLE_ENCODING_AGENTS = ("grpc-node", "tonic/")
 """User agents that always get batches. Their parsers, protobuf.js and prost, fail on a field with
 an unexpected wire type, so they cannot read an event in two encodings."""
+SENDER_KEY = "rendezvous-forwarded-by"
+"""Metadata of a call that a node has forwarded: the name of that node's shard."""
+MAP_TIMEOUT_S = 2.0
+"""How long a node waits for the map of the home shard, or for the uses of branch ids."""
 
 _ids = IdFactory()
 
@@ -187,3 +191,10 @@ def map_message(shard_map: ShardMap, *, with_endpoints: bool = True) -> types.Sh
     for shard in () if with_endpoints else message.shards:
         shard.ClearField("endpoints")
     return message
+
+
+async def cancel_all(tasks: Sequence[asyncio.Task[Any]]) -> None:
+    """Cancels tasks, and waits until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
