@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import yaml  # type: ignore[import-untyped]
+import yaml
 
 from deploy.aws.account import ROLE_TAG, SHARD_TAG
 from deploy.aws.cluster import Cluster
