@@ -34,6 +34,7 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
+from rendezvous_raft.cli.settings import config_option
 from rendezvous_raft.errors import NoLeader, RendezvousError, Unavailable
 from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.shard_map import HOME
@@ -59,14 +60,7 @@ Other members: {others}
 - Stop all of them first, and do not start them with their old data again. A majority of them would
   continue the old cluster beside the new one.
 """
-_CONFIG = click.option(
-    "-c",
-    "--config",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    envvar="RENDEZVOUS_CONFIG",
-    show_envvar=True,
-    help="Settings file of the node (TOML).",
-)
+_CONFIG = config_option("Settings file of the node (TOML).")
 
 
 @click.group()

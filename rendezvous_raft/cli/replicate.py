@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from rendezvous_raft.cli.output import print_json_line
-from rendezvous_raft.cli.server import config_option, die_with, member_options
+from rendezvous_raft.cli.server import die_with, member_options
 from rendezvous_raft.cli.session import (
     ExitCode,
     Session,
@@ -21,7 +21,7 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.cli.settings import load, print_settings, setting_option
+from rendezvous_raft.cli.settings import config_option, load, print_settings, setting_option
 from rendezvous_raft.membership import MEMBERS_MAX
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ EPILOG = examples(
 @click.option(
     "--json", "as_json", is_flag=True, help="With --dev: print one line of JSON when all serve."
 )
-@config_option
+@config_option()
 @setting_option(
     "--data-dir",
     type=_DIRECTORY,

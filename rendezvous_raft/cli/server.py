@@ -25,6 +25,7 @@ from rendezvous_raft.cli.session import (
     session_of,
 )
 from rendezvous_raft.cli.settings import (
+    config_option,
     load,
     print_settings,
     setting_option,
@@ -39,14 +40,6 @@ _PR_SET_PDEATHSIG = 1
 """From linux/prctl.h: sets the signal that a process gets when its parent dies."""
 
 
-config_option = click.option(
-    "-c",
-    "--config",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    envvar="RENDEZVOUS_CONFIG",
-    show_envvar=True,
-    help="Settings file (TOML). Environment variables override it, and flags override both.",
-)
 _MEMBER_OPTIONS = (
     setting_option(
         "--http-address",
@@ -98,7 +91,7 @@ RUN_EPILOG = examples(
 
 
 @server.command(epilog=RUN_EPILOG)
-@config_option
+@config_option()
 @setting_option(
     "--name", metavar="NAME", help="Name of this node, one of `members`.  [default: node-1]"
 )
@@ -182,14 +175,7 @@ REJOIN_EPILOG = examples(
 
 
 @server.command(epilog=REJOIN_EPILOG)
-@click.option(
-    "-c",
-    "--config",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    envvar="RENDEZVOUS_CONFIG",
-    show_envvar=True,
-    help="Settings file of the node (TOML).",
-)
+@config_option("Settings file of the node (TOML).")
 @setting_option("--name", metavar="NAME", help="Name of the node, one of `members`.")
 @setting_option("--cluster-id", metavar="ID", help="Id of the cluster.")
 @setting_option(

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.config import Settings
 
 _SettingsT = TypeVar("_SettingsT", bound="Settings")
+_Command = TypeVar("_Command", bound=Callable[..., object])
 
 setting_option = click.option
 """The flag of a setting. Click reads only the variable that stands for the flag, such as
@@ -27,6 +28,20 @@ show_config_option = click.option(
     is_flag=True,
     help="Print all settings and where each one comes from, and exit.",
 )
+
+
+def config_option(
+    text: str = "Settings file (TOML). Environment variables override it, and flags override both.",
+) -> Callable[[_Command], _Command]:
+    """Returns the flag for the settings file of a member, with this help."""
+    return click.option(
+        "-c",
+        "--config",
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        envvar="RENDEZVOUS_CONFIG",
+        show_envvar=True,
+        help=text,
+    )
 
 
 def load(
