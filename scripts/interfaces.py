@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, TypeAlias
 
 import click
@@ -160,21 +161,39 @@ def _parameter(parameter: click.Parameter, context: click.Context) -> Iterator[s
 
 
 def settings() -> Items:
-    """Lists the settings of nodes and monitors, and the tables of a rules file."""
-    for name, model in (
-        ("node", _module("config").NodeConfig),
-        ("monitor", _module("monitor.settings").MonitorConfig),
-    ):
+    """Lists the settings of the programs, and the tables and fields of a rules file."""
+    models = {
+        "node": _module("config").NodeConfig,
+        "monitor": _module("monitor.settings").MonitorConfig,
+    }
+    if _has_shards_and_replicas():
+        models["gateway"] = _module("server.gateway.settings").GatewayConfig
+        models["replica"] = _module("replicate.settings").ReplicaConfig
+    for name, model in models.items():
         schema = model.model_json_schema()
-        yield from _setting(f"setting {name}", schema, schema["$defs"])
+        yield from _setting(f"setting {name}", schema, schema.get("$defs", {}))
     ranges = _module("limit_ranges" if _has("limit_ranges") else "limits").LIMIT_RANGES
     defaults = dataclasses.asdict(_module("limits").NodeLimits())
     for name, (low, high) in ranges.items():
         bounds = [f"requires at least {low}", f"requires at most {high}"]
         yield f"setting node.limits.{name}", [f"default {defaults[name]}", *bounds]
     if _has("instrument"):
-        for name in _module("instrument.automatic").INSTRUMENTORS:
+        automatic = _module("instrument.automatic")
+        for name in getattr(automatic, "SWITCHES", ()):
             yield f"setting rules.{name}", []
+        for name, entry in automatic.INSTRUMENTORS.items():
+            kind = resolve_name(entry if isinstance(entry, str) else entry[0])
+            yield from _rule(f"setting rules.{name}", kind.rule_type)
+
+
+def _rule(item: str, rule_type: type) -> Items:
+    required = []
+    for field in (one for one in dataclasses.fields(rule_type) if one.init):
+        has_default = field.default is not dataclasses.MISSING
+        yield f"{item}.{field.name}", [f"default {field.default!r}"] if has_default else []
+        if not has_default and field.default_factory is dataclasses.MISSING:
+            required.append(f"requires {field.name}")
+    yield item, required
 
 
 def _setting(item: str, schema: dict[str, Any], definitions: dict[str, Any]) -> Items:
@@ -212,13 +231,21 @@ def routes() -> Items:
 
 
 def metrics() -> Items:
-    """Lists the metrics of nodes, monitors and applications."""
+    """Lists the metrics of the programs and of applications."""
     registry = _module("server.build").Metrics.create(names_max=1).registry
     _module("monitor.metrics").MonitorMetrics(registry)
     if _has("propagation"):
         _module("propagation.calls").dropped_contexts()
+    registries = [registry]
+    if _has_shards_and_replicas():
+        _module("client.evidence").prometheus_counter()
+        _module("observability.metrics").ReplicaMetrics(registry)
+        ceilings = _module("scaling.ceilings").Ceilings(shard=1)
+        _module("scaling.metrics").ScalerMetrics(registry, ceilings, target=1)
+        config = _module("server.gateway.settings").GatewayConfig(endpoints=("127.0.0.1:7600",))
+        registries.append(_module("server.gateway.process").Gateway(config)._registry)  # noqa: SLF001
     # A metric without samples shows its labels only in private attributes.
-    own = registry._registry._collector_to_names  # noqa: SLF001
+    own = [one for each in registries for one in each._registry._collector_to_names]  # noqa: SLF001
     for collector in (*own, *REGISTRY._collector_to_names):  # noqa: SLF001
         labels = [f"has label {label}" for label in getattr(collector, "_labelnames", ())]
         for family in collector.collect():
@@ -231,6 +258,13 @@ def packaging(tree: Path) -> Items:
     project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     yield from ((f"extra {name}", []) for name in project["optional-dependencies"])
     yield from ((f"program {name}", []) for name in project["scripts"])
+    if _has("bench") and _has("bench.log_app"):  # deploy/kubernetes/replicate.yaml runs it
+        yield f"program python -m {PACKAGE}.bench.log_app", []
+
+
+def _has_shards_and_replicas() -> bool:
+    """Returns whether the version has gateways, scalers and `rendezvous replicate`."""
+    return "replicate" in _module("cli.app").app.list_commands(None)
 
 
 def _has(name: str) -> bool:
