@@ -1,17 +1,14 @@
-"""The SDK of each release knows no shards, and still works with a request of any shard."""
+"""The SDK of each release works with a request of any shard, even if it knows no shards."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import sys
 
 import pytest
 from routing_world import id_in
 
 from rendezvous_raft import current_context
-from scripts.check_releases import RELEASES, MissingRelease, check_out
+from scripts.check_releases import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -42,11 +39,8 @@ with rv.Client(sys.argv[1], region="eu", timeout=60) as client:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-async def test_a_released_sdk_reads_a_request_of_any_shard(world, release, tmp_path):
-    try:
-        await asyncio.to_thread(check_out, release, tmp_path)
-    except MissingRelease as error:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(error))
+async def test_a_released_sdk_reads_a_request_of_any_shard(world, release, released):
+    version = released(release)
     home, _, retired = await world.shards("s2", "s3")
     client, sent = world.sdk(home), []
     for name in ("home", "s2", "s3"):
@@ -55,15 +49,9 @@ async def test_a_released_sdk_reads_a_request_of_any_shard(world, release, tmp_p
             sent.append(current_context())
     await world.admin.retire("s3")
     await retired.close()
-    reader = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", READER, home.grpc_address, *(one.encode() for one in sent)),
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
-        stdout=asyncio.subprocess.PIPE,
-    )
-    output, _ = await reader.communicate()
-    assert reader.returncode == 0
-    for before, text in zip(sent, json.loads(output), strict=True):
+    arguments = ("-c", READER, home.grpc_address, *(one.encode() for one in sent))
+    received = await asyncio.to_thread(version.answer, *arguments)
+    for before, text in zip(sent, received, strict=True):
         after = type(before).decode(text)
         assert after.cluster_identity in {before.cluster_identity, ""}  # 294f089 drops it
         assert (after.min_revision > before.min_revision, after.unacknowledged) == (True, ())

@@ -1,21 +1,27 @@
-"""Lets a release write a data directory and a backup, and stores them. See README.md."""
+"""Lets a release write its data, and stores that beside its baselines. See README.md."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
-from versions import HERE, Node, Version, until
+sys.path[1:1] = map(str, Path(__file__).resolve().parents[1:3])  # as pytest does
+
+import stored_markers
+import stored_replica
+import stored_shards
+from plugins.released import Version
+from versions import HERE, Node, application, pack, until
 
 from rendezvous_raft import Client
 from scripts.check_releases import check_out
 
 
-def record(version, node):
-    target = HERE / version.name
+def record_node(version, directory, target):
+    node = Node(directory)
     node.configure("limits = { settled_ttl_ms = 1 }")
     with node.run(version), Client(node.grpc) as client:
         node.wait_until_ready()
@@ -25,16 +31,29 @@ def record(version, node):
     node.configure()
     with node.run(version):  # ends with SIGKILL, so the log has entries that no snapshot covers
         node.wait_until_ready()
-        version.application("fill", node.grpc)
-        contents = version.application("contents", node.grpc)
+        application(version, "fill", node.grpc)
+        contents = application(version, "contents", node.grpc)
         (target / "contents.json").write_text(json.dumps(contents, indent=1) + "\n")
         if "command rendezvous snapshot save" in (target / "interfaces.json").read_text():
+            (target / "cluster.backup").unlink(missing_ok=True)
             version.command(f"snapshot save --endpoints {node.grpc}", target / "cluster.backup")
-    with tarfile.open(target / "data.tar.xz", "w:xz") as archive:
-        archive.add(node.data, node.name)
+    pack(target / "data.tar.xz", node.data)
+
+
+def record(release, scratch):
+    """Records each kind of data that the release has."""
+    version, target = Version(release, scratch), HERE / release
+    check_out(release, scratch)
+    interfaces = json.loads((target / "interfaces.json").read_bytes())
+    record_node(version, scratch / "node", target)
+    if "command rendezvous shard add" in interfaces:
+        stored_shards.record(version, scratch / "shards", target)
+    if "command rendezvous replicate" in interfaces:
+        stored_replica.record(version, scratch / "replicas", target)
+    if "setting rules.receive.cookie" in interfaces:
+        asyncio.run(stored_markers.record(version, scratch / "markers", target))
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        check_out(sys.argv[1], Path(scratch))
-        record(Version(sys.argv[1], Path(scratch)), Node(Path(scratch)))
+    with tempfile.TemporaryDirectory() as temporary:
+        record(sys.argv[1], Path(temporary))

@@ -98,6 +98,21 @@ def fill(client):
             client.take_snapshot()
 
 
+def fill_shards(client, *shards):
+    """Stores a request with an open branch in each shard, and returns their contexts."""
+    contexts = []
+    for shard in shards:
+        with client.request() as request:
+            ulid = request.context.request_id[:26]
+        with client.request(ulid if shard == "home" else f"{ulid}@shard.{shard}") as request:
+            branch = client.register_branch(
+                "posts", regions=["eu", "us"], tag="größe", locator=b"\0\xff"
+            )
+            client.close_branch(branch.branch_id, "eu")
+            contexts.append(request.context.encode())
+    return contexts
+
+
 def contents(client):
     """Returns the branches of every request."""
     return {
@@ -105,7 +120,7 @@ def contents(client):
             dataclasses.asdict(branch)
             for branch in client.describe_request(one.request_id).branches
         ]
-        for one in client.list_requests().requests
+        for one in client.iter_requests()
     }
 
 

@@ -56,6 +56,33 @@ BREAKS = [
         "metric rendezvous_monitor_closes: removed",
     ),
 ]
+# The same for what only 60db8ccb has.
+LATER_BREAKS = [
+    (
+        "rendezvous_raft/client/mistakes.py",
+        "def unknown_names(",
+        "def wrong_names(",
+        "python client.mistakes.unknown_names: removed",
+    ),
+    (
+        "rendezvous_raft/instrument/receive.py",
+        "cookie_max_age: float",
+        "cookie_age: float",
+        "setting rules.receive.cookie_max_age: removed",
+    ),
+    (
+        "rendezvous_raft/replicate/settings.py",
+        "    snapshot_every:",
+        "    snapshot_after:",
+        "setting replica.snapshot_every: removed",
+    ),
+    (
+        "rendezvous_raft/server/gateway/process.py",
+        '"gateway_calls"',
+        '"gateway_requests"',
+        "metric rendezvous_gateway_calls: removed",
+    ),
+]
 
 
 @pytest.mark.slow
@@ -64,7 +91,7 @@ def test_the_gate_fails_for_each_kind_of_break(tmp_path):
     for name in ("rendezvous_raft", "proto"):
         shutil.copytree(ROOT / name, tmp_path / name)
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
-    for name, old, new, _ in BREAKS:
+    for name, old, new, _ in BREAKS + LATER_BREAKS:
         text = (tmp_path / name).read_text()
         assert old in text
         (tmp_path / name).write_text(text.replace(old, new))
@@ -72,6 +99,7 @@ def test_the_gate_fails_for_each_kind_of_break(tmp_path):
     run = subprocess.run(command, capture_output=True, text=True, check=False)
     assert run.returncode == 1
     assert [said for *_, said in BREAKS if f"ce1e820 {said}" not in run.stdout] == [], run.stderr
+    assert [said for *_, said in LATER_BREAKS if f"60db8ccb {said}" not in run.stdout] == []
 
 
 @pytest.mark.parametrize(

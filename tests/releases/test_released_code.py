@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from plugins.released import CURRENT, PATIENCE_S
 from versions import (
     APPLICATION,
-    CURRENT,
     HERE,
-    PATIENCE_S,
     Monitor,
     Node,
-    Version,
+    application,
+    first_command_version,
     free_address,
     leaves,
     until,
@@ -22,19 +21,14 @@ from versions import (
 
 from rendezvous_raft import Client, Status
 from rendezvous_raft.core.commands import EVIDENCE_VERSION
-from scripts.check_releases import RELEASES, MissingRelease, check_out, describe, unaccepted
+from scripts.check_releases import RELEASES, describe, unaccepted
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module", params=RELEASES)
-def release(request, tmp_path_factory):
-    tree = tmp_path_factory.mktemp(request.param)
-    try:
-        check_out(request.param, tree)
-    except MissingRelease as error:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(error))
-    return Version(request.param, tree)
+def release(request, released):
+    return released(request.param)
 
 
 def test_the_baseline_is_that_of_the_release(release):
@@ -56,9 +50,9 @@ def tour(directory, *, server, clients):
     with node.run(server), monitor.run(clients):
         node.wait_until_ready()
         monitor.wait_until_ready()
-        result = clients.application("tour", node.grpc, monitor.store)
+        result = application(clients, "tour", node.grpc, monitor.store)
         assert result["events"] == ["OPEN post-1", "OPEN post-2", "CLOSED post-1", "CLOSED post-2"]
-        assert server.application("receive", node.grpc, result["context"]) == ["never-visible"]
+        assert application(server, "receive", node.grpc, result["context"]) == ["never-visible"]
         lines = ["check health", "cluster status", "cluster members", "request show tour"]
         lines += ["request list", "branch register --service mails --region eu"]
         answers = {line: clients.command(line, "--endpoints", node.grpc) for line in lines}
@@ -71,7 +65,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
     nodes = first, second, third = [Node(tmp_path, name) for name in ("n1", "n2", "n3")]
     members = [f'[[members]]\n{node.entry}raft_address = "{free_address()}"\n' for node in nodes]
     monitor = Monitor(tmp_path, nodes)
-    old_commands = release.command_version()
+    old_commands = first_command_version(release)
     with ExitStack() as stack:
         for node in nodes:
             node.configure("".join(members))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
-import tarfile
 
 import pytest
-from versions import CURRENT, HERE, Node, leaves, until
+import stored_shards
+from plugins.released import CURRENT, PATIENCE_S
+from stored_replica import BODIES, SNAPSHOTS, Replica
+from stored_shards import HOME
+from versions import HERE, Node, application, leaves, releases_with, unpack, until
 
-from rendezvous_raft import Client, RequestExpired
+from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context
 from rendezvous_raft.core.commands import EVIDENCE_VERSION
 from scripts.check_releases import RELEASES
 
@@ -17,12 +20,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_data_directory_opens(release, tmp_path):
-    with tarfile.open(HERE / release / "data.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(HERE / release / "data.tar.xz", tmp_path)
     check_contents(release, Node(tmp_path))
 
 
-@pytest.mark.parametrize("release", sorted(set(RELEASES) - {"294f089"}))  # which has no backups
+@pytest.mark.parametrize("release", releases_with("cluster.backup"))
 def test_a_backup_is_restored(release, tmp_path):
     node = Node(tmp_path)
     CURRENT.command("snapshot restore", HERE / release / "cluster.backup", "--config", node.config)
@@ -39,7 +41,7 @@ def check_contents(release, node):
         client.take_snapshot()
     with node.run(CURRENT), Client(node.grpc, region="us") as client:
         node.wait_until_ready()
-        found = CURRENT.application("contents", node.grpc)
+        found = application(CURRENT, "contents", node.grpc)
         assert found.keys() == expected.keys()
         assert not set(leaves(expected)) - set(leaves(found))
         with pytest.raises(RequestExpired):
@@ -48,3 +50,50 @@ def check_contents(release, node):
             assert client.wait_request(f"{place}-open", service="posts", timeout=0.05).timed_out
             assert client.close_branch(place, "us").closed
             assert not client.wait_request(f"{place}-open", service="posts", timeout=30).timed_out
+
+
+@pytest.mark.xdist_group("stored-shards")  # their ports are fixed
+@pytest.mark.parametrize("source", ["directories", pytest.param("backups", marks=pytest.mark.long)])
+@pytest.mark.parametrize("release", releases_with("shards.json"))
+def test_shards_open_with_their_map(release, source, tmp_path):
+    expected = json.loads((HERE / release / "shards.json").read_bytes())
+    unpack(HERE / release / "shards.tar.xz", tmp_path)
+    nodes = stored_shards.nodes_in(tmp_path if source == "directories" else tmp_path / "restored")
+    for name, node in nodes.items() if source == "backups" else ():
+        backup = tmp_path / "backups" / ("home" if name == "home" else f"home.{name}")
+        CURRENT.command("snapshot restore", backup, "--config", node.config)
+    with stored_shards.running(CURRENT, nodes), Client(HOME, timeout=PATIENCE_S) as client:
+        assert stored_shards.states(CURRENT) == expected["states"]
+        for name, node in nodes.items() if source == "backups" else ():
+            CURRENT.command(f"shard add {name} {node.grpc} --endpoints {HOME}")
+        found = application(CURRENT, "contents", HOME)
+        assert found.keys() == expected["requests"].keys()
+        assert not set(leaves(expected["requests"])) - set(leaves(found))
+        assert len(expected["contexts"]) == len(found) == 8
+        for context in map(RendezvousContext.decode, expected["contexts"]):
+            # A restored cluster has another identity, so it refuses the old contexts.
+            own = context if source == "directories" else RendezvousContext(context.request_id)
+            with use_context(own):
+                assert client.check_request(service="posts", region="us").status is Status.OPEN
+                (branch,) = client.describe_request().branches
+                assert client.close_branch(branch.branch_id, "us").closed
+                assert not client.wait_request(service="posts", region="us").timed_out
+
+
+@pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", SNAPSHOTS)
+@pytest.mark.parametrize("release", releases_with("replicas.json"))
+def test_a_replicated_service_keeps_its_state_and_its_keys(release, kind, source, tmp_path):
+    lines = json.loads((HERE / release / "replicas.json").read_bytes())[kind]
+    unpack(HERE / release / "replicas.tar.xz", tmp_path)
+    replica = Replica(tmp_path if source == "directory" else tmp_path / "restored", kind)
+    if source == "backup":
+        CURRENT.command("snapshot restore", tmp_path / "backups" / kind, "--config", replica.config)
+    for run in range(2):  # The second run reads what the first one has converted and added.
+        with replica.serve(CURRENT):
+            assert replica.lines() == lines
+            repeated = [replica.insert(number, body) for number, body in enumerate(BODIES)]
+            assert repeated == lines[: len(BODIES)]
+            lines.append(replica.insert(f"new-{run}", b"new"))
+            assert replica.lines() == lines
+            replica.take_snapshot()

@@ -3,68 +3,55 @@
 from __future__ import annotations
 
 import json
-import os
 import sqlite3
-import subprocess
-import sys
+import tarfile
 import time
 import urllib.request
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
+
+from plugins.released import PATIENCE_S
 
 from rendezvous_raft.devcluster.topology import free_ports
 
 HERE = Path(__file__).resolve().parent
 APPLICATION = HERE / "released_application.py"
-PATIENCE_S = 90
 
 
-@dataclass(frozen=True)
-class Version:
-    name: str
-    tree: Path
-
-    @contextmanager
-    def python(self, *arguments, **pipes):
-        """Runs Python with this version's code, and kills it at the end of the block."""
-        with subprocess.Popen(
-            [sys.executable, *map(str, arguments)],
-            cwd=self.tree,
-            env={**os.environ, "PYTHONPATH": str(self.tree), "PYTHONDONTWRITEBYTECODE": ""},
-            text=True,
-            **pipes,
-        ) as process:
-            try:
-                yield process
-            finally:
-                process.kill()
-
-    def command(self, line, *arguments):
-        """Returns the answer of `rendezvous LINE`, which must succeed."""
-        return self._answer("-m", "rendezvous_raft", *line.split(), *arguments, "-o", "json")
-
-    def application(self, *arguments):
-        return self._answer(APPLICATION, *arguments)
-
-    def command_version(self):
-        program = "from rendezvous_raft.replication import codec; print(codec.COMMAND_VERSION)"
-        return self._answer("-c", program)
-
-    def _answer(self, *arguments):
-        with self.python(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
-            output = process.communicate(timeout=PATIENCE_S)[0]
-        assert process.returncode == 0, f"{self.name} failed with {arguments}: {output}"
-        return json.loads(output)
+def application(version, *arguments):
+    """Returns the result of a function of released_application.py."""
+    return version.answer(APPLICATION, *arguments)
 
 
-CURRENT = Version("current", HERE.parent.parent)
+def first_command_version(version):
+    """Returns the version of the commands that a cluster without shards activates."""
+    program = (
+        "from rendezvous_raft.core import commands; from rendezvous_raft.replication import codec;"
+        "print(getattr(commands, 'EVIDENCE_VERSION', codec.COMMAND_VERSION))"
+    )
+    return version.answer("-c", program)
+
+
+def unpack(archive, directory):
+    with tarfile.open(archive) as files:
+        files.extractall(directory, filter="data")
+
+
+def pack(archive, *directories):
+    with tarfile.open(archive, "w:xz") as files:
+        for directory in directories:
+            files.add(directory, directory.name)
+
+
+def releases_with(file):
+    """Returns the releases that have stored a file with this name."""
+    return sorted(path.parent.name for path in HERE.glob(f"*/{file}"))
 
 
 class Daemon:
     """The settings and files of a node or monitor, which any version can run."""
 
-    command = ""
+    command = ()
 
     def __init__(self, directory, name):
         directory.mkdir(exist_ok=True)
@@ -73,9 +60,8 @@ class Daemon:
         self.http = free_address()
 
     @contextmanager
-    def run(self, version):
-        arguments = ["-m", "rendezvous_raft", self.command, "run", "--config", self.config]
-        with version.python(*arguments) as self.process:
+    def run(self, version, *more, launch=("-m", "rendezvous_raft")):
+        with version.python(*launch, *self.command, "--config", self.config, *more) as self.process:
             yield self
 
     def stop(self):
@@ -102,12 +88,12 @@ class Daemon:
 
 
 class Node(Daemon):
-    command = "server"
+    command = ("server", "run")
 
-    def __init__(self, directory, name="n1"):
+    def __init__(self, directory, name="n1", grpc=None):
         super().__init__(directory, name)
         self.data = directory / name
-        self.grpc = free_address()
+        self.grpc = grpc or free_address()
         self.entry = (
             f'name = "{name}"\nregion = "eu"\n'
             f'grpc_address = "{self.grpc}"\nhttp_address = "{self.http}"\n'
@@ -121,7 +107,7 @@ class Node(Daemon):
 class Monitor(Daemon):
     """Watches `posts` in `eu`. A SQLite file stands in for the datastore."""
 
-    command = "monitor"
+    command = ("monitor", "run")
 
     def __init__(self, directory, nodes):
         super().__init__(directory, "monitor")
