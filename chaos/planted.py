@@ -109,7 +109,7 @@ BUGS = {
     ),
     "shim-names-branch-late": Bug(
         summary="the context names a write only when its registration is sent",
-        file="shims/registrar.py",
+        file="tracking/registrar.py",
         right="        session.begin_write(self.branch_id)\n",
         wrong="",
         shows_as=("stale read",),

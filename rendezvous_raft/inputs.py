@@ -32,7 +32,7 @@ VARIABLES = frozenset(
     {
         # The SDK
         *("AUTO", "AUTO_RULES", "ENDPOINTS", "REGION", "STRICT_NAMES", "TIMEOUT"),
-        *("COOKIE_SECRET", "PIPELINE", "TLS_CA", "TLS_CERT", "TLS_KEY"),
+        *("COOKIE_SECRET", "PIPELINE", "STANDALONE", "TLS_CA", "TLS_CERT", "TLS_KEY"),
         # The command line
         *("CONFIG", "NO_COLOR", "OUTPUT", "QUIET"),
         # Nodes and monitors
@@ -97,7 +97,9 @@ _MS_BY_UNIT = {
 }
 _NUMBER = r"[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20}"
 _DURATION_PART = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
-_WORDS_FOR_SECONDS = frozenset({"s", "seconds", "timeout", "ttl", "age", "lifetime", "wait"})
+_WORDS_FOR_SECONDS = frozenset(
+    {"after", "s", "seconds", "timeout", "ttl", "age", "lifetime", "wait"}
+)
 _BEFORE_URL = re.compile(rf"{NEXT_URL}|,\s*$")
 _IN_BRACKETS = re.compile(r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]")
 _OF_KUBERNETES = re.compile(r"_SERVICE_(HOST$|PORT)|_PORT($|_\d)")

@@ -27,6 +27,8 @@ from decimal import Decimal
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
+from rendezvous_raft.errors import InvalidArgument
+
 MARKER_PREFIX = "rendezvous:"
 """Redis: a marker is the key `rendezvous:<branch id>`, unless the writer chose another prefix."""
 MARKER_TABLE = "rendezvous_branches"
@@ -62,6 +64,51 @@ MONGODB_WRITTEN_AT = "at"
 """MongoDB: the date in a document of the collection `MARKER_TABLE`, whose `_id` is the branch."""
 MONGODB_INDEX = "_rv.id"
 """MongoDB: the field of the index with which monitors find branches."""
+MONGODB_HORIZON_ALLOWED = "=horizon-allowed"
+"""MongoDB: the `_id` of the document that does what `HORIZON_COMMENT` does in SQL."""
+MARKER_TTL_S_MIN = 7_200
+"""Readers expect the markers of the last hour on every replica."""
+NO_CLUSTER = "Redis Cluster may store the data and its marker on different servers"
+"""Why a cluster is not supported (T4)."""
+BESIDE = b"beside:"
+"""What the locator of a branch begins with if its marker follows the call. The origin follows."""
+COUNTED = b"counted:"
+"""The same for a marker that is a counter in Redis. See `protocol/counters.py`."""
+WITHDRAWN = b"withdrawn:"
+"""What the locator of a notice begins with. The id of a branch without a write follows."""
+HORIZON_COMMENT = "Rendezvous: writers replace old markers by a horizon"
+"""SQL: the comment of a table whose monitors understand `protocol/horizon.py`."""
+POSTGRES_SCHEMA = (
+    f"""CREATE TABLE IF NOT EXISTS {MARKER_TABLE} (
+  branch_id text COLLATE "C" PRIMARY KEY,
+  written_at timestamptz NOT NULL DEFAULT clock_timestamp()
+)""",
+    f"""CREATE INDEX IF NOT EXISTS {MARKER_TABLE}_written_at
+  ON {MARKER_TABLE} (written_at)""",
+    f"COMMENT ON TABLE {MARKER_TABLE} IS '{HORIZON_COMMENT}'",
+)
+"""The statements that create the table. Executing them again has no effect."""
+MYSQL_SCHEMA = (
+    f"""CREATE TABLE IF NOT EXISTS {MARKER_TABLE} (
+  branch_id varchar(128) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  written_at timestamp(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6),
+  KEY (written_at)
+) ENGINE=InnoDB""",
+    f"ALTER TABLE {MARKER_TABLE} COMMENT = '{HORIZON_COMMENT}'",
+)
+
+
+def check_marker_ttl(ttl_s: object) -> float:
+    """Returns the lifetime of markers.
+
+    Raises:
+        InvalidArgument: It is out of range.
+    """
+    if not isinstance(ttl_s, int | float) or not MARKER_TTL_S_MIN <= ttl_s <= MARKER_TTL_S:
+        raise InvalidArgument.for_field(
+            "marker_ttl", f"must be {MARKER_TTL_S_MIN} to {MARKER_TTL_S} seconds"
+        )
+    return ttl_s
 
 
 def marker_key(branch_id: str, prefix: str = MARKER_PREFIX) -> str:

@@ -22,7 +22,7 @@ from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.messages import find_context, parse_json
-from rendezvous_raft.shims.reading import WaitBeforeRead
+from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 WAIT_S_MIN = 0.1
 """Shortest wait, however little time is left."""

@@ -25,9 +25,9 @@ from rendezvous_raft.client import background
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.serverless import rendezvous_handler
-from rendezvous_raft.shims.reading import WaitBeforeRead
 from rendezvous_raft.shims.tracking import WriteTracker
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 
 class Invocation:

@@ -27,7 +27,7 @@ from rendezvous_raft.context import RendezvousContext, Session, use_context
 from rendezvous_raft.devcluster.stores.geo import GeoStore, GeoStoreError
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.propagation import context_headers, find_context
-from rendezvous_raft.shims import registrar
+from rendezvous_raft.tracking import registrar
 from rendezvous_raft.types import Consistency
 
 SERVICE = "post-storage"

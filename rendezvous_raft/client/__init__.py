@@ -1,14 +1,16 @@
 """The SDK: `AsyncClient` for asyncio and `Client` for threads, with the same calls.
 
-Applications can import everything that they need from `rendezvous_raft`.
+Applications can import everything that they need from `rendezvous_raft`. The two clients load
+at their first use, because they import gRPC, which a standalone application never needs.
 """
 
 from __future__ import annotations
 
+import importlib
+from typing import TYPE_CHECKING
+
 from rendezvous_raft.client import hooks
-from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._policy import RetryPolicy
-from rendezvous_raft.client._sync_client import Client
 from rendezvous_raft.client.arguments import (
     AttemptEnded,
     AttemptStarted,
@@ -19,6 +21,10 @@ from rendezvous_raft.client.arguments import (
     Seconds,
 )
 from rendezvous_raft.context import RequestScope
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client._async_client import AsyncClient
+    from rendezvous_raft.client._sync_client import Client
 
 __all__ = [
     "AsyncClient",
@@ -34,3 +40,13 @@ __all__ = [
     "Seconds",
     "hooks",
 ]
+
+_MODULES = {"AsyncClient": "_async_client", "Client": "_sync_client"}
+
+
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    value: object = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    globals()[name] = value
+    return value

@@ -7,7 +7,6 @@ messages that several calls have in common.
 
 from __future__ import annotations
 
-import datetime as dt
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from rendezvous_raft.client import _answers, evidence, results
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client._policy import ANY, Attempt, CallKind
 from rendezvous_raft.client.arguments import BranchSpec, OnMissing, OnTimeout, Seconds
+from rendezvous_raft.client.checks import check_policy, check_seconds
 from rendezvous_raft.context import (
     LOST,
     REVISION_MAX,
@@ -52,9 +52,6 @@ WAIT_PART_S_MIN = 0.1
 WAIT_MARGIN_S_MIN = 1.0
 WAIT_MARGIN_S_MAX = 5.0
 
-SECONDS_MAX = 1_000_000_000
-"""Longest duration that a caller may give, about 30 years. gRPC computes deadlines as nanoseconds
-since 1970 in 64 bits; a longer duration overflows and looks like a deadline in the past."""
 REQUEST_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX - 128
 """Largest request message. The difference leaves room for the timeouts, which are set later, and
 for the `ExecuteRequest` that may wrap the message. gRPC would answer a larger message by breaking
@@ -369,16 +366,6 @@ def missing_context(request_id: str | None, on_missing: OnMissing) -> results.Wa
     )
 
 
-def check_policy(name: str, value: str) -> None:
-    """Checks an argument of the type `OnMissing` or `OnTimeout`.
-
-    Raises:
-        InvalidArgument: It has another value.
-    """
-    if value not in {"raise", "proceed"}:
-        raise InvalidArgument.for_field(name, 'must be "raise" or "proceed"')
-
-
 def not_visible(services: Sequence[str], result: results.WaitResult) -> DeadlineExceeded:
     """Returns the error of a wait that has timed out."""
     open_ids = ", ".join(branch.branch_id for branch in result.open_branches[:3])
@@ -562,30 +549,6 @@ LISTED_STATUSES = {
     Status.OPEN: types.STATUS_OPEN,
     Status.CLOSED: types.STATUS_CLOSED,
 }
-
-
-def check_seconds(name: str, value: Seconds) -> float:
-    """Returns a duration in seconds.
-
-    Raises:
-        InvalidArgument: It is negative, not a number, or longer than `SECONDS_MAX`.
-    """
-    number = value.total_seconds() if isinstance(value, dt.timedelta) else value
-    if not 0 <= number <= SECONDS_MAX:
-        raise InvalidArgument.for_field(name, f"must be 0 to {SECONDS_MAX} seconds")
-    return float(number)
-
-
-def check_timeout(name: str, value: Seconds) -> float:
-    """Returns a timeout in seconds.
-
-    Raises:
-        InvalidArgument: It is 0, negative, not a number, or longer than `SECONDS_MAX`.
-    """
-    number = check_seconds(name, value)
-    if number == 0:
-        raise InvalidArgument.for_field(name, "must be more than 0 seconds")
-    return number
 
 
 def optional_seconds(name: str, value: Seconds | None) -> float | None:

@@ -16,11 +16,10 @@ from typing import Any
 
 from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.context import Session, use_session
+from rendezvous_raft.context.session import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
 from rendezvous_raft.limits import REQUIRED_BRANCHES_MAX
 
-SERVICE = "rendezvous-summary"
-"""What the services of summaries begin with. They have no data and no monitor."""
 PATIENCE_S = 90.0
 """How long the sender tries. The registrations of the writes end earlier."""
 PAUSE_S = 0.2
@@ -42,7 +41,7 @@ def new_id(branch_ids: Iterable[str]) -> str:
     """
     prefixes = sorted({found[1] for one in branch_ids if (found := _GENERATED.fullmatch(one))})
     digest = hashlib.blake2b(",".join(prefixes).encode(), digest_size=4).hexdigest()
-    return _ids.branch_id(f"{SERVICE}-{digest}")
+    return _ids.branch_id(f"{SUMMARY_SERVICE}-{digest}")
 
 
 def register(call: ClientCall, session: Session, summary: str, branch_ids: Sequence[str]) -> None:
@@ -69,7 +68,7 @@ def register(call: ClientCall, session: Session, summary: str, branch_ids: Seque
 def _are_registered(call: ClientCall, session: Session, branch_ids: Sequence[str]) -> bool:
     # A branch leaves the session when it is confirmed, or when its write was rejected. Only the
     # cluster knows about those of other processes, and about an earlier summary.
-    pending, prefix = set(session.unacknowledged), branch_prefix(SERVICE)
+    pending, prefix = set(session.unacknowledged), branch_prefix(SUMMARY_SERVICE)
     left = [one for one in branch_ids if one in pending or one.startswith(prefix)]
     size = REQUIRED_BRANCHES_MAX
     return not any(

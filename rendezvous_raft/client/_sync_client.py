@@ -24,7 +24,7 @@ from rendezvous_raft import inputs
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _calls, results
+from rendezvous_raft.client import _calls, checks, results
 from rendezvous_raft.client._calls import (
     AnswerT,
     Call,
@@ -120,7 +120,7 @@ class Client:
         """The endpoints, nearest first."""
         self.region = region
         """The region that the caller runs in. Empty: not given."""
-        self._default_timeout_s = _calls.check_timeout("timeout", timeout)
+        self._default_timeout_s = checks.check_timeout("timeout", timeout)
         self._hooks = hooks
         self._ids = IdFactory()
         self._mistakes = Mistakes(strict_names=strict_names)
@@ -496,7 +496,7 @@ class Client:
             UnknownName: See `strict_names` of the client.
             VisibilityUnknown: Rendezvous cannot know whether the writes are visible.
         """
-        _calls.check_policy("on_timeout", on_timeout)
+        checks.check_policy("on_timeout", on_timeout)
         missing = _calls.missing_context(request_id, on_missing)
         if missing is not None:
             if self._hooks is not None:
@@ -512,7 +512,7 @@ class Client:
             waiter_service=waiter_service,
             wait_dependencies=wait_dependencies,
         )
-        wait_s = _calls.WAIT_S_MAX if timeout is None else _calls.check_seconds("timeout", timeout)
+        wait_s = _calls.WAIT_S_MAX if timeout is None else checks.check_seconds("timeout", timeout)
         await_s = optional_seconds("await_registration", await_registration)
         parts = []
         for required in _calls.required_parts(session, required_branches):
@@ -1198,7 +1198,7 @@ class Client:
         """Returns the timeout of a call. The default excludes the time that the node may block."""
         if timeout is None:
             return self._default_timeout_s + (blocking_s or 0.0)
-        return _calls.check_timeout("timeout", timeout)
+        return checks.check_timeout("timeout", timeout)
 
     def _check_open(self) -> None:
         if self._transport.closed:

@@ -67,7 +67,7 @@ def decide(error: RendezvousError, on_timeout: OnTimeout, reason: Reason | None 
     Raises:
         RendezvousError: The error, if the policy says so, or if it is a mistake of the caller.
     """
-    reason = reason or _reason_of(error)
+    reason = reason or reason_of(error)
     if on_timeout == "raise" or reason is None:
         raise error
     count(reason, str(error))
@@ -115,7 +115,8 @@ def optional_counter(name: str, description: str, label: str) -> Counter | None:
     return counter
 
 
-def _reason_of(error: RendezvousError) -> Reason | None:
+def reason_of(error: RendezvousError) -> Reason | None:
+    """Returns why an error leaves a read without evidence. None: it is a mistake of the caller."""
     if (named := error.details.get("evidence", "")) in tuple(Reason):
         return Reason(named)
     if isinstance(error, VisibilityUnknown | RequestExpired):

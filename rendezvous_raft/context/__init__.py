@@ -1,8 +1,8 @@
 """The request context: what a request carries from service to service.
 
-A context holds the id of the request, its zone, the highest revision that the request has seen, and
-the branches whose registration is still in flight. With it, a reader can wait for writes that it
-has never heard of.
+A context holds the id of the request, its zone, the highest revision that the request has seen, the
+branches whose registration is still in flight, and the markers of instrumented writes
+(`lineage.py`). With it, a reader can wait for writes that it has never heard of.
 
 Revisions of two clusters cannot be compared. So a context also holds the identity of the first
 cluster that answered a call of the request, and it keeps that identity. Waits and other reads fail

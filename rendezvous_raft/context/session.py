@@ -7,7 +7,9 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
+from typing import Any
 
+from rendezvous_raft.context.lineage import ANY_SERVICE, UNREPORTED, Lineage, Marker
 from rendezvous_raft.context.value import (
     FIRST_REVISION,
     LOST,
@@ -21,6 +23,14 @@ from rendezvous_raft.errors import LimitExceeded
 from rendezvous_raft.limits import (
     StateLimits,
 )
+from rendezvous_raft.protocol.horizon import split
+
+EARLIER_PATIENCE_S = 2.0
+"""How long a called service waits for the markers that its caller has taken from a cookie."""
+REPLACED_MAX = 16
+"""Replaced markers that a context lists."""
+SUMMARY_SERVICE = "rendezvous-summary"
+"""What the services of summaries begin with. They have no data and no monitor."""
 
 _UNACKNOWLEDGED_MAX = StateLimits().branches_per_request_max
 _NO_BRANCHES: frozenset[str] = frozenset()
@@ -35,9 +45,9 @@ class EarlierRequests:
 
     sessions: tuple[Session, ...]
     patience_s: float | None
-    """How much longer its reads wait for them, and then proceed. None: each follows its rule."""
+    """How long all its reads wait for them, and then proceed. None: each follows its rule."""
     awaited: set[tuple[Session, str, str]] = dataclasses.field(default_factory=set)
-    """The waits that need no repetition, by request, service and server."""
+    """The waits that have failed and are not repeated, by request, service and server."""
 
 
 class _Progress:
@@ -47,16 +57,24 @@ class _Progress:
         "begun",
         "cluster_identity",
         "earlier",
+        "exports",
         "has_writes",
         "is_new",
         "is_private",
         "lock",
+        "markers",
         "min_revision",
+        "others_revision",
         "own",
+        "proceeds",
+        "reads",
         "registrations",
+        "replaced",
         "summarise",
         "summarised",
         "summary",
+        "unnamed",
+        "unneeded",
     )
 
     def __init__(self, *, is_new: bool) -> None:
@@ -82,6 +100,17 @@ class _Progress:
         """The latest branch that stands for others. See `client/_summary.py`."""
         self.summarised = _NO_BRANCHES
         """The branches for which it stands."""
+        self.markers: dict[str, str] = {}
+        """The origin of each marker that the request names. See `Lineage`."""
+        self.unnamed: dict[str, None] = {}
+        self.replaced: tuple[str, ...] = ()
+        self.unneeded: dict[str, None] = {}
+        """Markers that the request has dropped while their registration is still in flight."""
+        self.others_revision = 0
+        """The highest revision that did not come from the registration of its own markers."""
+        self.exports = 0
+        self.proceeds = False
+        self.reads: Any = None
 
 
 class Session:
@@ -96,9 +125,20 @@ class Session:
         self.request_id: str = context.request_id
         self.zone: str | None = context.zone
         self._progress = progress = _Progress(is_new=is_new)
-        progress.min_revision = context.min_revision
+        progress.min_revision = progress.others_revision = context.min_revision
         progress.cluster_identity = context.cluster_identity
         progress.registrations = dict.fromkeys(context.unacknowledged, 1)
+        self._learn_markers(context)
+        if context.lineage and context.lineage.earlier:
+            cookie = RendezvousContext(self.request_id, lineage=Lineage(context.lineage.earlier))
+            self.follow([Session.finished(cookie)], patience_s=EARLIER_PATIENCE_S)
+
+    @classmethod
+    def finished(cls, context: RendezvousContext) -> Session:
+        """Returns the session of a request that has ended with this context, and has no others."""
+        session = cls(context)
+        session._progress.is_private = True
+        return session
 
     @classmethod
     def blank(cls, request_id: str, zone: str | None, *, is_new: bool) -> Session:
@@ -124,7 +164,8 @@ class Session:
     def is_blank(self) -> bool:
         """Whether the request cannot have writes: it has made none, and told nobody its id."""
         progress = self._progress
-        return progress.is_private and not (progress.has_writes or progress.registrations)
+        has_writes = progress.has_writes or progress.registrations or progress.markers
+        return progress.is_private and not (has_writes or progress.unnamed)
 
     @property
     def is_private(self) -> bool:
@@ -154,16 +195,105 @@ class Session:
         progress = self._progress
         with progress.lock:
             progress.is_private = False
+            progress.exports += 1
             context = RendezvousContext(
                 self.request_id,
                 self.zone,
                 progress.min_revision,
                 tuple(progress.registrations),
                 progress.cluster_identity,
+                self._lineage(),
             )
         if context.unacknowledged:
             object.__setattr__(context, "_session", self)
         return context
+
+    @property
+    def exports(self) -> int:
+        """How often the context was taken. If this has grown, a newer marker may have left."""
+        return self._progress.exports
+
+    @property
+    def identity(self) -> object:
+        """An object that the zones of a request share. The receiver of a message has another."""
+        return self._progress
+
+    @property
+    def markers(self) -> dict[str, str]:
+        """The origin of each marker that the request names, oldest first."""
+        return self._progress.markers.copy()
+
+    @property
+    def unnamed(self) -> tuple[str, ...]:
+        """See `Lineage.unnamed`."""
+        return tuple(self._progress.unnamed)
+
+    @property
+    def others_revision(self) -> int:
+        """The highest revision that may cover writes which the markers do not name."""
+        return self._progress.others_revision
+
+    @property
+    def proceeds(self) -> bool:
+        """Whether reads without evidence go ahead and are counted, whatever their rule says."""
+        return self._progress.proceeds
+
+    @proceeds.setter
+    def proceeds(self, proceeds: bool) -> None:
+        self._progress.proceeds = proceeds
+
+    @property
+    def reads(self) -> Any:
+        """What `tracking` remembers of the reads of the request. None before the first one."""
+        return self._progress.reads
+
+    @reads.setter
+    def reads(self, reads: Any) -> None:
+        self._progress.reads = reads
+
+    def name_marker(self, branch_id: str, origin: str, *, is_registered: bool) -> None:
+        """Notes a write whose marker readers can look for.
+
+        The branch counts as unacknowledged even if nobody registers it. So it reaches released
+        SDKs and explicit waits, for which a monitor then looks for the marker.
+        """
+        progress = self._progress
+        with progress.lock:
+            progress.markers[branch_id] = origin
+            progress.registrations[branch_id] = 1
+            progress.has_writes = True
+            if is_registered:
+                progress.own[branch_id] = None
+            if progress.is_new and not progress.min_revision:
+                progress.min_revision = FIRST_REVISION
+
+    def drop_markers(self, branch_ids: Iterable[str], *, keeps_branches: bool = False) -> None:
+        """Forgets markers that a later one covers, or whose write was rolled back.
+
+        Args:
+            branch_ids: Their ids. Those that the request does not name are ignored.
+            keeps_branches: Whether explicit waits still need them, such as a wait for a tag.
+        """
+        progress = self._progress
+        with progress.lock:
+            for branch_id in branch_ids:
+                if progress.markers.pop(branch_id, None) is not None and not keeps_branches:
+                    progress.registrations.pop(branch_id, None)
+                    if progress.own.pop(branch_id, False) is None:
+                        progress.unneeded[branch_id] = None
+
+    def note_replaced(self, branch_ids: Iterable[str]) -> None:
+        """Notes markers that others may still name, although the request names a later one."""
+        with self._progress.lock:
+            self._progress.replaced = (*self._progress.replaced, *branch_ids)[-REPLACED_MAX:]
+
+    def note_unregistered(self, branch_id: str) -> None:
+        """Notes that this process has given up the registration of a branch."""
+        progress = self._progress
+        with progress.lock:
+            progress.unneeded.pop(branch_id, None)
+            if branch_id in progress.markers:
+                progress.own.pop(branch_id, None)
 
     def summarise_with(self, summarise: Callable[[Session, Sequence[str]], str]) -> None:
         """Sets the function that returns a new branch which stands for the given ones."""
@@ -181,8 +311,11 @@ class Session:
         Never blocks. Returns it unchanged if the request has no client that can register one.
         """
         progress = self._progress
-        if progress.summarise is None or context.fits:
+        if context.fits:
             return context
+        if progress.summarise is None:  # Instrumented readers need only the lineage.
+            is_named = all(one in progress.markers for one in context.unacknowledged)
+            return replace(context, unacknowledged=(UNCONFIRMED,)) if is_named else context
         with progress.lock:
             named = context.unacknowledged
             branch_ids = tuple(one for one in named if one not in progress.summarised)
@@ -235,6 +368,7 @@ class Session:
         progress = self._progress
         with progress.lock:
             progress.min_revision, progress.is_new, progress.has_writes = 0, False, True
+            progress.unnamed[UNREPORTED] = None
 
     def fold(self, revision: int, cluster_identity: str = "") -> None:
         """Raises the revision of the request.
@@ -254,6 +388,9 @@ class Session:
         branch_ids, progress = tuple(branch_ids), self._progress
         with progress.lock:
             registrations, begun = progress.registrations, progress.begun
+            if progress.markers or progress.unneeded:  # `name_marker` has noted them
+                known = progress.markers, progress.unneeded
+                branch_ids = tuple(one for one in branch_ids if not any(one in k for k in known))
             # A registration with an unknown outcome stays until a retry or a wait confirms it, so
             # the number needs a limit.
             if len(registrations) + len(branch_ids) > _UNACKNOWLEDGED_MAX:
@@ -264,6 +401,7 @@ class Session:
                 if branch_id not in registrations:
                     progress.own[branch_id] = None
                 registrations[branch_id] = registrations.get(branch_id, 0) + 1
+                progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
                 if begun is not None:
                     begun[branch_id] = None
             if begun is not None and len(begun) > _UNACKNOWLEDGED_MAX:
@@ -280,6 +418,7 @@ class Session:
                 self.begin([branch_id])
             except LimitExceeded:
                 self._progress.registrations[UNCONFIRMED] = 1
+                self._progress.unnamed[ANY_SERVICE] = None
                 self._progress.begun = None
 
     def note_loss(self, *, in_response: bool = False) -> None:
@@ -287,6 +426,7 @@ class Session:
         with self._progress.lock:
             self._progress.has_writes |= in_response
             self._progress.registrations[LOST] = 1
+            self._progress.unnamed[ANY_SERVICE] = None
             self._progress.begun = None
 
     def acknowledge(
@@ -301,10 +441,17 @@ class Session:
         # Both changes under one lock: a context taken in between would have neither the branch nor
         # the revision that covers it.
         with progress.lock:
+            before, are_markers = progress.others_revision, True
             is_own = self._fold(revision, cluster_identity)
             for branch_id in branch_ids:
+                is_unneeded = progress.unneeded.pop(branch_id, False) is None
+                are_markers &= is_unneeded or (
+                    branch_id in progress.markers and branch_id in progress.own
+                )
                 progress.registrations.pop(branch_id, None)
                 progress.own.pop(branch_id, None)
+            if are_markers:
+                progress.others_revision = before
             if not is_own:
                 progress.registrations.setdefault(_foreign_branch(cluster_identity), 1)
 
@@ -319,6 +466,7 @@ class Session:
         with self._progress.lock:
             self._progress.has_writes = True
             self._progress.begun = None
+            self._learn_markers(answer)
             if not self._fold(answer.min_revision, answer.cluster_identity):
                 branch_ids += (_foreign_branch(answer.cluster_identity),)
             registrations = self._progress.registrations
@@ -335,11 +483,45 @@ class Session:
         with self._progress.lock:
             registrations = self._progress.registrations
             for branch_id in branch_ids:
+                if branch_id in self._progress.markers:
+                    continue  # its write exists all the same
                 if registrations.get(branch_id, 0) > 1:
                     registrations[branch_id] -= 1
                 else:
                     registrations.pop(branch_id, None)
                     self._progress.own.pop(branch_id, None)
+
+    def _lineage(self) -> Lineage | None:
+        """Returns None where readers would conclude the same from the other fields."""
+        progress = self._progress
+        earlier: list[Marker] = []
+        if progress.earlier is not None and progress.earlier.patience_s is not None:
+            for one in reversed(progress.earlier.sessions):
+                earlier += one.markers.items()
+        has_only_read = progress.min_revision > FIRST_REVISION and not progress.unnamed
+        if not (progress.markers or earlier or has_only_read or UNREPORTED in progress.unnamed):
+            return None
+        markers = tuple(progress.markers.items())
+        return Lineage(markers, tuple(progress.unnamed), tuple(earlier), progress.replaced)
+
+    def _learn_markers(self, context: RendezvousContext) -> None:
+        progress, lineage = self._progress, context.lineage
+        if lineage is None:
+            if context.min_revision > FIRST_REVISION:
+                progress.unnamed[ANY_SERVICE] = None
+        else:
+            progress.markers.update(lineage.markers)
+            progress.unnamed.update(dict.fromkeys(lineage.unnamed))
+            if lineage.replaced:
+                self.drop_markers(lineage.replaced)
+                self.note_replaced(one for one in lineage.replaced if one not in progress.replaced)
+        for branch_id in context.unacknowledged:
+            if branch_id in progress.markers:
+                continue
+            is_placeholder = branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
+            if not (is_placeholder and lineage):  # a lineage covers what a placeholder stands for
+                prefix = "" if is_placeholder else split(branch_id)[0]
+                progress.unnamed[prefix or ANY_SERVICE] = None
 
     def _fold(self, revision: int, cluster_identity: str) -> bool:
         """Returns False if the revision belongs to another cluster than the context."""
@@ -350,6 +532,7 @@ class Session:
             return False
         if revision > progress.min_revision:
             progress.min_revision = min(revision, REVISION_MAX)
+        progress.others_revision = max(progress.others_revision, min(revision, REVISION_MAX))
         return True
 
 

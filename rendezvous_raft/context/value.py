@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
+from rendezvous_raft.context.lineage import ANY_SERVICE, Lineage
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded
 from rendezvous_raft.limits import (
     BAGGAGE_BYTES_MAX,
@@ -78,6 +79,8 @@ class RendezvousContext(_Snapshot):
     knows them."""
     cluster_identity: str = ""
     """Identity of the cluster to which the request belongs: 16 hex digits. Empty: not known."""
+    lineage: Lineage | None = field(default=None, compare=False, repr=False)
+    """The markers of instrumented writes. None: the sender names none, and may be older."""
 
     def __post_init__(self) -> None:
         check_request(self.request_id, self.zone)
@@ -98,7 +101,8 @@ class RendezvousContext(_Snapshot):
                 of the registrations have finished, and retry those that failed.
         """
         session = getattr(self, "_session", None)
-        return RendezvousContext._encode(self if session is None else session.shorten(self))
+        text = RendezvousContext._encode(self if session is None else session.shorten(self))
+        return text + self.lineage.encode(CONTEXT_BYTES_MAX - len(text)) if self.lineage else text
 
     @property
     def fits(self) -> bool:
@@ -208,14 +212,22 @@ def _merged(found: list[RendezvousContext | None]) -> RendezvousContext | None:
     if len(contexts) < len(found) or len(requests) > 1 or len(clusters) > 1:
         return None
     revisions = [one.min_revision for one in contexts]
+    unknown = Lineage(unnamed=(ANY_SERVICE,))
+    lineages = [one.lineage or unknown for one in contexts if one.lineage or has_writes(one)]
     merged = RendezvousContext(
         requests.pop(),
         contexts[-1].zone,
         max(revisions) if all(revisions) else 0,  # without a revision, a wait asks the leader
         tuple(dict.fromkeys(branch for one in contexts for branch in one.unacknowledged)),
         max(clusters, default=""),
+        Lineage.union(lineages) if any(one.lineage for one in contexts) else None,
     )
     return merged if merged.fits else None
+
+
+def has_writes(context: RendezvousContext) -> bool:
+    """Returns whether a context without a lineage may stand for writes."""
+    return context.min_revision > FIRST_REVISION or bool(context.unacknowledged)
 
 
 def _parse(text: object) -> tuple[RendezvousContext | None, str]:
@@ -237,8 +249,8 @@ def _parse_text(text: str) -> tuple[RendezvousContext | None, str]:
         is_other_version = version.isascii() and version.isdigit()
         return None, "version" if is_other_version else "malformed"
     values: dict[str, str] = {}
-    for field in fields:
-        name, separator, value = field.partition("=")
+    for pair in fields:
+        name, separator, value = pair.partition("=")
         if not separator or name in values:
             return None, "malformed"
         values[name] = value
@@ -252,6 +264,7 @@ def _parse_text(text: str) -> tuple[RendezvousContext | None, str]:
         min_revision=int(revision),
         unacknowledged=tuple(map(_unquoted, quoted_ids)),
         cluster_identity=values.get("c", ""),
+        lineage=Lineage.from_fields(values),
     )
     return context, ""
 

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rendezvous_raft.instrument.arrivals import receiving
-    from rendezvous_raft.instrument.evidence import StaleSnapshot
     from rendezvous_raft.instrument.instrumentor import NotSupported, Rule
     from rendezvous_raft.instrument.ordered import checkpoint, checkpoint_async
-    from rendezvous_raft.instrument.writes import failed_markers
-    from rendezvous_raft.shims.tracking import confirm_writes, suppress
+    from rendezvous_raft.tracking.blocks import confirm_writes, suppress
+    from rendezvous_raft.tracking.reads import moved_reads
+    from rendezvous_raft.tracking.sources import StaleSnapshot
+    from rendezvous_raft.tracking.writes import failed_markers
 
 __all__ = [
     "NotSupported",
@@ -28,6 +29,7 @@ __all__ = [
     "checkpoint_async",
     "confirm_writes",
     "failed_markers",
+    "moved_reads",
     "receiving",
     "suppress",
 ]
@@ -35,13 +37,14 @@ __all__ = [
 _MODULES = {
     "NotSupported": "rendezvous_raft.instrument.instrumentor",
     "Rule": "rendezvous_raft.instrument.instrumentor",
-    "StaleSnapshot": "rendezvous_raft.instrument.evidence",
+    "StaleSnapshot": "rendezvous_raft.tracking.sources",
     "checkpoint": "rendezvous_raft.instrument.ordered",
     "checkpoint_async": "rendezvous_raft.instrument.ordered",
-    "confirm_writes": "rendezvous_raft.shims.tracking",
-    "failed_markers": "rendezvous_raft.instrument.writes",
+    "confirm_writes": "rendezvous_raft.tracking.blocks",
+    "failed_markers": "rendezvous_raft.tracking.writes",
+    "moved_reads": "rendezvous_raft.tracking.reads",
     "receiving": "rendezvous_raft.instrument.arrivals",
-    "suppress": "rendezvous_raft.shims.tracking",
+    "suppress": "rendezvous_raft.tracking.blocks",
 }
 
 

@@ -9,16 +9,20 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 from weakref import ref
 
-from rendezvous_raft.client import AsyncClient, Client, evidence
-from rendezvous_raft.client._calls import check_policy
+from rendezvous_raft.client import evidence
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client._policy import Routes
 from rendezvous_raft.client.arguments import OnMissing
+from rendezvous_raft.client.checks import check_policy
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
 
 _ids = IdFactory()
 _routers: list[ref[Routes]] = []
@@ -42,8 +46,8 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
 def new_request() -> Session:
     """Returns the session of a request that begins here."""
     request_id = _ids.request_id()
-    known = (routes.router for one in _routers if (routes := one()))
-    if routers := [router for router in known if router and router.map.version]:
+    known = [routes.router for one in _routers if (routes := one())]
+    if known and (routers := [router for router in known if router and router.map.version]):
         newest = max(routers, key=lambda router: router.map.version)
         request_id = newest.place(request_id, *routers)
     return Session.private(request_id)
@@ -62,12 +66,15 @@ class Arrivals:
     start_requests: bool = False
     on_missing: OnMissing = "proceed"
     cookie: BrowserCookie | None = None
+    proceeds: bool = False
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of a call without a context. At the edge, that is the normal case."""
-        if self.start_requests and not is_damaged:
-            return new_request()
-        return self._without_context(is_damaged=is_damaged)
+        if not self.start_requests:
+            return self._without_context(is_damaged=is_damaged)
+        if is_damaged:  # Anybody can send a header here, and none may cause an error page.
+            evidence.count(evidence.Reason.CONTEXT_LOST)
+        return new_request()
 
     def of_message(self, message: object) -> Session | None:
         """Returns the request of a message. If that is the current one, it learns the context."""

@@ -81,7 +81,7 @@ _NOT_COVERED = (
     "[[%s]] does not cover %s, so its writes are not tracked and its reads do not wait. With"
     " SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
 )
-SWITCHES = ("strict_names",)
+SWITCHES = ("standalone", "strict_names")
 """The settings before the first table. Each is the default of its variable."""
 
 _log = logging.getLogger(__name__)
@@ -94,8 +94,10 @@ def load_rules(file: Path) -> list[tuple[type[Patcher], list[Any]]]:
         InvalidArgument: The file cannot be read or has a mistake, or a library is not installed.
             The message names it.
     """
-    _, tables = _read(file)
-    return [_load_table(file, name, entries) for name, entries in tables.items()]
+    switches, tables = _read(file)
+    variable = inputs.PREFIX + "STANDALONE"
+    environ = {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
+    return [_load_table(file, name, entries, environ) for name, entries in tables.items()]
 
 
 def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
@@ -136,7 +138,7 @@ def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
 
     def instrument() -> None:
         if is_called.acquire(blocking=False):
-            kind, rules = _load_table(file, name, entries)
+            kind, rules = _load_table(file, name, entries, os.environ)
             kind(rules).instrument()
 
     return instrument
@@ -155,7 +157,9 @@ def _read(file: Path) -> tuple[dict[str, bool], dict[str, Any]]:
     return switches, DEFAULTS | tables
 
 
-def _load_table(file: Path, name: str, entries: Any) -> tuple[type[Patcher], list[Any]]:
+def _load_table(
+    file: Path, name: str, entries: Any, environ: Mapping[str, str]
+) -> tuple[type[Patcher], list[Any]]:
     others = {entry.name: entry.value for entry in entry_points(group=GROUP)}
     places = others | {known: place for known, (place, _) in INSTRUMENTORS.items()}
     place = f"{file}: {name}"
@@ -172,9 +176,12 @@ def _load_table(file: Path, name: str, entries: Any) -> tuple[type[Patcher], lis
             place, f"needs the module {error.name}, which is not installed"
         ) from error
     rules = []
+    standalone = inputs.is_switched_on(inputs.PREFIX + "STANDALONE", environ)
     for number, entry in enumerate(entries, 1):
         try:
             rules.append(kind.rule_type(**_arguments(kind.rule_type, entry)))
+            if check := getattr(kind, "check_rule", None):
+                check(rules[-1], standalone=standalone)
         except (InvalidArgument, TypeError, ValueError) as error:
             # A TypeError names a field that is missing or unknown.
             problem = str(error).partition("__init__() ")[2] or str(error)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
@@ -24,32 +25,34 @@ from fnmatch import fnmatchcase, translate
 from functools import partial, wraps
 from importlib.metadata import PackageNotFoundError, version
 from pkgutil import resolve_name
-from typing import Any, ClassVar, Self, TypeAlias
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
 
-from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.client._calls import check_seconds
+from rendezvous_raft import inputs
 from rendezvous_raft.client.arguments import OnTimeout
+from rendezvous_raft.client.checks import check_seconds
 from rendezvous_raft.client.evidence import count_use_without_request
-from rendezvous_raft.client.results import WaitResult
-from rendezvous_raft.context import Session, claim_missing_context, current_session
+from rendezvous_raft.context import claim_missing_context, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.arrivals import use_shards_of
-from rendezvous_raft.instrument.earlier import wait_for_earlier
 from rendezvous_raft.instrument.imports import after_import, forget
 from rendezvous_raft.instrument.unmatched import Unmatched
-from rendezvous_raft.shims.flavors import run_now
-from rendezvous_raft.shims.reading import WaitBeforeRead
-from rendezvous_raft.shims.tracking import (
-    AsyncWriteTracker,
-    IsRejected,
-    WriteTracker,
-    is_suppressed,
-    is_tracked,
-    suppress,
-)
+from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, suppress
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.sources import WhenLate
+from rendezvous_raft.tracking.waits import WaitBeforeRead
+
+if TYPE_CHECKING:  # they load gRPC
+    from rendezvous_raft.client import AsyncClient, Client
+    from rendezvous_raft.shims.tracking import IsRejected
 
 EVERYTHING = ("*",)
+NO_REGIONS = ("local",)
+"""The `regions` of a rule that names none, which only a standalone process accepts."""
+STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
+NEEDS_CLUSTER = (
+    "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -72,16 +75,22 @@ class Rule:
     `host:port` or `host:port/database`, with `*` and `?`. By default, all servers."""
     trust_connection: bool = True
     """SQL, Redis, MongoDB: whether all calls on one connection reach the same server. Turn it off
-    behind a proxy that sends reads elsewhere. Reads then rely on the monitors alone."""
-    regions: Sequence[str]
-    """The regions in which a write becomes visible."""
+    behind a proxy that chooses a server for each read, also within a transaction. Reads then rely
+    on the monitors alone."""
+    regions: Sequence[str] = NO_REGIONS
+    """The regions in which a write becomes visible. Required with a cluster."""
     tag: str = ""
     """Name of the operation within the service."""
     timeout: float = 5.0
-    """How many seconds a read waits."""
+    """How many seconds all reads of a request wait together."""
     on_timeout: OnTimeout = "raise"
     """What to do if the data is not visible in time. `"raise"`: the read fails. `"proceed"`: read
     what is there, and log a warning."""
+    when_late: WhenLate = "wait"
+    """What a read does while its replica lacks a write. `"primary"`: with Django, SQLAlchemy and
+    pymongo, it goes to the primary. `"wait"`, and with other libraries: it waits."""
+    primary_after: float = 0.0
+    """How many seconds a request waits before its reads go to the primary."""
     _match: Callable[[str], object] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -97,12 +106,15 @@ class Rule:
             )
         if type(self.trust_connection) is not bool:
             raise InvalidArgument.for_field("trust_connection", "must be true or false")
-        kinds = {"service": str, "tag": str, "timeout": int | float}
+        kinds = {"service": str, "tag": str, "timeout": int | float, "primary_after": int | float}
         for name, kind in kinds.items():
             if not isinstance(getattr(self, name), kind):
                 expected = "text" if kind is str else "a number of seconds"
                 raise InvalidArgument.for_field(name, f"must be {expected}")
         check_seconds("timeout", self.timeout)
+        check_seconds("primary_after", self.primary_after)
+        if self.when_late not in {"wait", "primary"}:
+            raise InvalidArgument.for_field("when_late", 'must be "wait" or "primary"')
         self.gate()  # checks the rest
         pattern = re.compile("|".join(map(translate, self.patterns)))
         object.__setattr__(self, "_match", pattern.match)
@@ -335,10 +347,16 @@ class Instrumentor(Patcher):
         client: The client for synchronous drivers. None: one with the settings of
             `Client.from_env`.
         async_client: The same, for asyncio.
+        standalone: Whether to work without a cluster. None: without a client, as the variable
+            `RENDEZVOUS_STANDALONE` says.
 
     Raises:
-        InvalidArgument: A setting of `Client.from_env` is missing or malformed.
+        InvalidArgument: A setting of `Client.from_env` is missing or malformed, or a rule needs a
+            cluster.
     """
+
+    works_standalone: ClassVar[bool] = False
+    """Whether readers can look for markers themselves."""
 
     def __init__(
         self,
@@ -346,13 +364,38 @@ class Instrumentor(Patcher):
         *,
         client: Client | None = None,
         async_client: AsyncClient | None = None,
+        standalone: bool | None = None,
     ) -> None:
         super().__init__(rules)
-        self._client = client or Client.from_env()
-        self._async_client = async_client or AsyncClient.from_env()
-        use_shards_of(self._client, self._async_client)
-        self._past_waits = _PastWaits()
+        if standalone is None:
+            standalone = not (client or async_client) and is_standalone()
+        for rule in self.rules:
+            self.check_rule(rule, standalone=standalone)
+        if not standalone:
+            from rendezvous_raft.client import AsyncClient, Client  # noqa: PLC0415 - loads gRPC
+
+            client, async_client = (
+                client or Client.from_env(),
+                async_client or AsyncClient.from_env(),
+            )
+            use_shards_of(client, async_client)
+        self._client: Any = None if standalone else client
+        self._async_client: Any = None if standalone else async_client
+        self.reader = Reader(self._client, self._async_client)
+        """Lets reads wait."""
         self._unmatched = Unmatched(self.rules, "patterns")
+
+    @classmethod
+    def check_rule(cls, rule: Rule, *, standalone: bool) -> None:
+        """Raises `InvalidArgument` if a rule does not work with a cluster, or without one."""
+        if not standalone and rule.regions is NO_REGIONS:
+            raise InvalidArgument.for_field("regions", "is missing; a cluster needs it")
+        if standalone and not cls.works_standalone:
+            cause = "only monitors can tell when a write to this datastore is visible"
+            raise InvalidArgument.for_field(rule.service, NEEDS_CLUSTER.format(cause))
+        if standalone and not rule.trust_connection:
+            cause = "reads then rely on the monitors"
+            raise InvalidArgument.for_field("trust_connection = false", NEEDS_CLUSTER.format(cause))
 
     def uninstrument(self) -> None:
         """See `Patcher.uninstrument`. Reports the patterns that have matched nothing."""
@@ -395,19 +438,11 @@ class Instrumentor(Patcher):
         Raises:
             RendezvousError: See `WaitBeforeRead.wait`.
         """
-        for rule in rules:
-            run_now(wait_for_earlier(rule, lambda short: self.wait([short])))
-            gate = rule.gate(self._client.region)
-            if note := self._past_waits.prepare(rule.service, gate.region):
-                note(gate.wait(self._client, rule.timeout))
+        run_now(self.reader.wait(rules, None, is_async=False))
 
     async def wait_async(self, rules: Iterable[Rule]) -> None:
         """See `wait`."""
-        for rule in rules:
-            await wait_for_earlier(rule, lambda short: self.wait_async([short]))
-            gate = rule.gate(self._async_client.region)
-            if note := self._past_waits.prepare(rule.service, gate.region):
-                note(await gate.wait_async(self._async_client, rule.timeout))
+        await self.reader.wait(rules, None, is_async=True)
 
     @contextmanager
     def track(
@@ -423,6 +458,8 @@ class Instrumentor(Patcher):
         Raises:
             RendezvousError: See `WriteTracker.track`.
         """
+        from rendezvous_raft.shims.tracking import WriteTracker  # noqa: PLC0415 - loads gRPC
+
         with ExitStack() as branches:
             branch_ids = [
                 branches.enter_context(
@@ -440,6 +477,8 @@ class Instrumentor(Patcher):
         self, rules: Sequence[Rule], is_rejected: IsRejected
     ) -> AsyncGenerator[list[str]]:
         """See `track`."""
+        from rendezvous_raft.shims.tracking import AsyncWriteTracker  # noqa: PLC0415 - loads gRPC
+
         async with AsyncExitStack() as branches:
             branch_ids = [
                 await branches.enter_async_context(
@@ -453,35 +492,6 @@ class Instrumentor(Patcher):
                 yield branch_ids
 
 
-class _PastWaits:
-    """Remembers the successful waits of each request, to spare it calls that would change nothing.
-
-    A wait covers all writes up to the revision of its answer, and the branches that it required.
-    What was visible then stays visible (V4). So the next read needs no further wait until the
-    context requires more than that. A context without a revision says too little for this.
-    """
-
-    def __init__(self) -> None:
-        self._covered: WeakKeyDictionary[
-            Session, dict[tuple[str, str | None], tuple[int, set[str]]]
-        ]
-        self._covered = WeakKeyDictionary()
-
-    def prepare(
-        self, service: str, region: str | None
-    ) -> Callable[[WaitResult | None], None] | None:
-        """Returns None if the current request need not wait, else what stores the result."""
-        session = current_session()
-        if session is None:
-            return lambda _: None
-        waits = self._covered.setdefault(session, {})
-        revision, branches = waits.get((service, region), (0, set()))
-        required = set(session.unacknowledged)
-        if 0 < session.min_revision <= revision and required <= branches:
-            return None
-
-        def note(result: WaitResult | None) -> None:
-            if result is not None:
-                waits[service, region] = result.revision, required
-
-        return note
+def is_standalone() -> bool:
+    """Returns whether this process works without a cluster."""
+    return inputs.is_switched_on(STANDALONE_VARIABLE, os.environ)

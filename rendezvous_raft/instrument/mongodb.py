@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from importlib import import_module
@@ -21,7 +20,7 @@ from inspect import iscoroutinefunction, signature
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from pymongo import AsyncMongoClient, MongoClient, ReadPreference
+from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import (
     ConnectionFailure,
     NotPrimaryError,
@@ -31,28 +30,27 @@ from pymongo.errors import (
 )
 from pymongo.server_selectors import writable_server_selector
 from pymongo.server_type import SERVER_TYPE
+from pymongo.topology_description import TOPOLOGY_TYPE
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument import mongodb_calls
-from rendezvous_raft.instrument.evidence import RECENT_S
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
 from rendezvous_raft.instrument.mongodb_calls import READS, WRITES, Effects, Place
+from rendezvous_raft.instrument.mongodb_markers import Markers, Notes
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
-from rendezvous_raft.markers import (
-    MARKER_TABLE,
-    MONGODB_BRANCHES,
-    MONGODB_INDEX,
-    MONGODB_WRITTEN_AT,
-)
-from rendezvous_raft.shims.flavors import resolved, run_now
-from rendezvous_raft.shims.tracking import suppress
+from rendezvous_raft.markers import BESIDE, MARKER_TABLE
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.sources import Witness
+from rendezvous_raft.tracking.writes import look_back
 
+DATABASES_MAX = 1_000
+"""Databases whose notes a process remembers."""
 _INTERNAL = frozenset({"", "$external", "admin", "config", "local"})
 """The databases without data of the application."""
 _ROUTERS = frozenset({SERVER_TYPE.Mongos, SERVER_TYPE.LoadBalancer})
 """They choose a member for each call."""
 _UNAUTHORIZED = 13
-_DUPLICATE_KEY = 11000
 
 
 @dataclass(slots=True)
@@ -101,6 +99,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         self._snapshots: WeakKeyDictionary[Any, Snapshot] = WeakKeyDictionary()
         self._ahead_of_majority: set[str] = set()
         """The primaries that may have acknowledged writes of this process without a majority."""
+        self._notes: dict[str, Notes] = {}
+        """By the identity of a primary and its database."""
+        self._witnesses: WeakKeyDictionary[Session, dict[str, Witness]] = WeakKeyDictionary()
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`."""
@@ -138,9 +139,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         writes = _Writes(client=client, member=await _primary(client), may_be_lost=True)
         if writes.member.description.is_writable:
             self._ahead_of_majority.add(_writer(writes.member))
-            self._begin(writes, [(target.name, None)])
+            await self._begin(writes, [(target.name, None)])
         has_rules = bool(writes.by_database)
-        await _confirm(await _mark(writes))
+        await self._finish(writes)
         return has_rules
 
     async def _method(
@@ -157,7 +158,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 _withdraw(call.writes)
             await _mark(call.writes, error)
             raise
-        await _confirm(await _mark(call.writes))
+        await self._finish(call.writes)
         if method.startswith("list_collection") and MARKER_TABLE not in str(named.get("filter")):
             _hide_markers(result)
         return result
@@ -183,7 +184,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         call = self._call.get()
         if call is None or call.has_ended:
             return member
-        await self._wait(call, client, member, session, selector)
+        if await self._wait(call, client, member, session, selector):
+            member = await _primary(client)
+            await self._wait(call, client, member, session, selector)
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
             writes, concern = call.writes, call.write_concern
             if session is not None and session.in_transaction:
@@ -196,12 +199,13 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             writes.may_be_lost = isinstance(acknowledgers, int)
             if acknowledgers != "majority":  # the default of the server may be 1
                 self._ahead_of_majority.add(_writer(writes.member))
-            self._begin(writes, call.effects.written)
+            await self._begin(writes, call.effects.written)
         return member
 
     async def _wait(
         self, call: _Call, client: Any, member: Any, session: Any, selector: Any
-    ) -> None:
+    ) -> bool:
+        """Waits until a member has the writes. Returns True if the read moves to the primary."""
         place, snapshot = call.effects.read, None
         if session is not None and (session.in_transaction or session.options.snapshot):
             snapshot = self._snapshot(session)
@@ -210,22 +214,49 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             elif not snapshot.is_taken and place is not None:
                 place = place[0], None  # the first call fixes what all later ones see
         if place is None:
-            return
-        database = place[0]
+            return False
         level = "local" if call.owner.read_concern.level in (None, "local") else "majority"
-        look: Hook = partial(_look, client, member, database, "majority" if snapshot else level)
+        markers = Markers(client, member, place[0], "majority" if snapshot else level)
         if snapshot is not None and snapshot.is_taken:
-            look = partial(_look_in_snapshot, session, member, place)
-        server = _address(member)
-        rules = self._rules_for(server, place)
+            markers = replace(markers, session=session, collection=place[1])
+        rules = self._rules_for(_address(member), place)
         if member.description.server_type in _ROUTERS and getattr(selector, "mode", None):
             rules = [replace(rule, trust_connection=False) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
-        if is_majority and server in self._ahead_of_majority:
-            server += " (majority)"  # a view that can lack what this process has written
-        source = Source(server, look, partial(_origin, member, database), snapshot)
-        ours = self._async_client if isinstance(client, AsyncMongoClient) else self._client
-        await self._before_read(ours, rules, source)
+
+        async def move(rule: Rule, branch_ids: Sequence[str]) -> bool:
+            has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
+            if member.description.is_writable or call.effects.written or not has_primary:
+                return False
+            primary = replace(markers, member=await _primary(client))
+            source = self._source(primary, is_majority=is_majority)
+            return await self.reader.has_markers(rule, source, branch_ids)
+
+        source = self._source(markers, is_majority=is_majority, snapshot=snapshot, move=move)
+        return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
+
+    def _source(self, markers: Markers, *, is_majority: bool, **more: Any) -> Source:
+        address = _address(markers.member)
+        # Such a view can lack what this process has written.
+        is_behind = is_majority and address in self._ahead_of_majority
+        witness = self._witness(markers, is_behind=is_behind)
+        functions = {"witness": witness, "explain": markers.explain}
+        return Source(address, markers.look, markers.origin_text, **functions, **more)
+
+    def _witness(self, markers: Markers, *, is_behind: bool = False) -> Witness:
+        """Returns that of a member in the current request. pymongo hides its connections."""
+        member, session = markers.member.description, current_session()
+        assert session is not None  # noqa: S101 - hooks run only within a request
+        process = (member.topology_version or {}).get("processId")
+        server = f"{member.address} {process} {member.election_id} {markers.database}"
+        # Only the discovery of a replica set makes sure that an address stays with one member.
+        is_direct = not member.replica_set_name or _topology(markers.client) != TOPOLOGY_TYPE.Single
+        identity = server if member.is_writable and not is_behind else ""
+        witnesses = self._witnesses.setdefault(session, {})
+        key = f"{server} {markers.level} {identity} {is_direct}"
+        return witnesses.get(key) or witnesses.setdefault(
+            key, Witness(identity, is_direct=is_direct)
+        )
 
     def _snapshot(self, session: Any) -> Snapshot:
         is_first = session._starting_transaction or (  # noqa: SLF001
@@ -234,7 +265,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if is_first or session not in self._snapshots:
             self._snapshots[session] = Snapshot()
             if not is_first:  # it is older than the request
-                self._snapshots[session].taken_s = time.monotonic() - RECENT_S
+                self._snapshots[session].taken_s = float("-inf")
         return self._snapshots[session]
 
     def _rules_for(self, address: str, place: Place) -> list[Rule]:
@@ -250,19 +281,44 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             if any(_may_match(database, pattern) for pattern in rule.patterns)
         ]
 
-    def _begin(self, writes: _Writes, places: Iterable[Place]) -> None:
+    async def _begin(self, writes: _Writes, places: Iterable[Place]) -> None:
+        session = current_session()
+        assert session is not None  # noqa: S101 - hooks run only within a request
         for place in places:
-            server, key = _writer(writes.member), (place[0], current_session())
-            if rules := self._rules_for(server, place):
-                if key not in writes.by_database:
-                    writes.by_database[key] = self.begin_write(
-                        (),
-                        server,
-                        origin=_origin(writes.member, place[0]),
-                        is_async=isinstance(writes.client, AsyncMongoClient),
-                    )
-                writes.by_database[key].server = server  # a retry may find another primary
-                writes.by_database[key].add(rules)
+            server, key = _writer(writes.member), (place[0], session)
+            if not (rules := self._rules_for(server, place)):
+                continue
+            markers = Markers(writes.client, writes.member, place[0])
+            witness = self._witness(markers)
+            if key not in writes.by_database:
+                notes = self._notes.get(witness.identity)
+                if notes is None or time.monotonic() >= notes.expires_s:
+                    self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
+                    notes = self._notes[witness.identity] = await markers.read_notes()
+                origin = markers.origin(notes.ids).text
+                for rule in rules:
+                    await look_back(session, rule, origin, witness, markers.look)
+                writes.by_database[key] = self.begin_write(
+                    (),
+                    server,
+                    origin=origin,
+                    is_async=isinstance(writes.client, AsyncMongoClient),
+                    witness=witness,
+                    ulid=notes.clock.ulid,
+                    locator=BESIDE + markers.origin_text().encode(),  # for released readers
+                )
+            writes.by_database[key].move_to(server, witness)  # a retry may find another primary
+            writes.by_database[key].add(rules)
+
+    async def _finish(self, writes: _Writes) -> None:
+        """Marks writes that have succeeded. They also pay for the deletion of old markers."""
+        pending = dict(writes.by_database)
+        await _mark(writes)
+        for (database, _), write in pending.items():
+            notes = self._notes.get(write.witness.identity if write.witness else "")
+            if notes is not None and not notes.is_tidy and write.is_marked:
+                await Markers(writes.client, writes.member, database).tidy(notes)
+            await write.confirm_async()
 
     async def _check_in(self, original: Hook, pool: Any, connection: Any) -> Any:
         """Marks a write with `w=0`. Only on its own connection is the marker sure to follow it."""
@@ -284,20 +340,22 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             )
             if is_aborted and not writes.may_be_committed:
                 _withdraw(writes)
+                await _mark(writes, error)
             else:  # the application may repeat the commit, which the marker must not overtake
                 writes.may_be_committed = True
             raise
         self._transactions.pop(session, None)
-        await _confirm(await _mark(writes))
+        await self._finish(writes)
 
     async def _abort(self, original: Hook, session: Any, *rest: Any, **options: Any) -> None:
         try:
             await resolved(original(session, *rest, **options))
         finally:
             if (writes := self._transactions.pop(session, None)) is not None:
+                unknown = ConnectionFailure("the outcome of the commit is unknown")
                 if not writes.may_be_committed:
                     _withdraw(writes)
-                await _mark(writes, ConnectionFailure("the outcome of the commit is unknown"))
+                await _mark(writes, unknown if writes.may_be_committed else None)
 
 
 def _either(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> Any:
@@ -355,20 +413,21 @@ async def _next_change(original: Hook, stream: Any) -> Any:
             return change
 
 
-def _origin(member: Any, database: str) -> str:
-    """Names the replica set. Its name alone is often just `rs0`."""
-    name, hosts = member.description.replica_set_name, member.description.all_hosts
-    return "{}@{}:{}/{}".format(name, *min(hosts), database) if name and hosts else ""
+def _topology(client: Any) -> int:
+    return int(client._topology.description.topology_type)  # noqa: SLF001 - the public one opens it
 
 
 def _withdraw(writes: _Writes) -> None:
-    while writes.by_database:
-        writes.by_database.popitem()[1].rolled_back()
+    """Ends writes without data. Those that a reader may know of stay, to get their markers."""
+    for key, write in list(writes.by_database.items()):
+        write.rolled_back()
+        if not write.is_awaited:
+            del writes.by_database[key]
 
 
 async def _mark(
     writes: _Writes, error: BaseException | None = None, connection: Any = None
-) -> list[Write]:
+) -> None:
     """Writes the markers and ends the writes. Raises only if it is cancelled."""
     pending, writes.by_database = writes.by_database, {}
     # After these errors, another request would only delay the application.
@@ -378,7 +437,8 @@ async def _mark(
         retry = partial(_insert_again, writes.client, primary, database, write)
         if failure is None:
             try:
-                await _insert(writes.client, writes.member, database, write, connection)
+                markers = Markers(writes.client, writes.member, database)
+                await markers.insert([one for _, one in write.markers], connection)
             except BaseException as caught:  # noqa: BLE001 - a cancellation is raised below
                 failure = caught
         if failure is None:
@@ -387,99 +447,20 @@ async def _mark(
             write.marker_failed(failure, retry)
     if failure is not None and failure is not error and _is_cancellation(failure):
         raise failure
-    return list(pending.values())
 
 
 def _is_cancellation(error: BaseException | None) -> bool:
     return error is not None and not isinstance(error, Exception)
 
 
-async def _confirm(writes: Iterable[Write]) -> None:
-    for write in writes:
-        await write.confirm_async()
-
-
 async def _insert_again(client: Any, primary: object, database: str, write: Write) -> None:
     member = await _primary(client)
     if primary not in (None, member.description.address):
         raise NotPrimaryError("the primary has changed, and may have lost the write")
-    await _insert(client, member, database, write)
-
-
-async def _insert(
-    client: Any, member: Any, database: str, write: Write, connection: Any = None
-) -> None:
-    now = datetime.now(UTC)
-    command = {
-        "insert": MARKER_TABLE,
-        "documents": [{"_id": one, MONGODB_WRITTEN_AT: now} for _, one in write.markers],
-        "ordered": False,
-        "writeConcern": {"w": 1},  # the writer must not wait for the secondaries
-    }
-    answer = await _command(client, member, database, command, connection)
-    for error in answer.get("writeErrors", ()):
-        if error["code"] != _DUPLICATE_KEY:
-            raise OperationFailure(error["errmsg"], error["code"])
-
-
-async def _look(
-    client: Any, member: Any, database: str, level: str, _: Rule, branch_ids: Sequence[str]
-) -> list[str]:
-    command = _find(MARKER_TABLE, "_id", branch_ids) | {"readConcern": {"level": level}}
-    return [one["_id"] for one in _batch(await _command(client, member, database, command))]
-
-
-async def _look_in_snapshot(
-    session: Any, member: Any, place: Place, _: Rule, branch_ids: Sequence[str]
-) -> set[str]:
-    database, collection = place
-    ask = partial(_command, session.client, member, database, session=session)
-    found = {one["_id"] for one in _batch(await ask(_find(MARKER_TABLE, "_id", branch_ids)))}
-    if collection is not None and not found.issuperset(branch_ids):  # a shim may have written it
-        documents = _batch(await ask(_find(collection, MONGODB_INDEX, branch_ids)))
-        found.update(entry["id"] for one in documents for entry in one[MONGODB_BRANCHES])
-    return found
-
-
-def _find(collection: str, key: str, values: Sequence[str]) -> dict[str, Any]:
-    """Returns a query that leaves no cursor open. The strict Stable API has no `distinct`."""
-    query = {"find": collection, "filter": {key: {"$in": list(values)}}, "projection": {key: 1}}
-    return query | {"batchSize": len(values), "singleBatch": True}
-
-
-def _batch(answer: Any) -> Any:
-    return answer["cursor"]["firstBatch"]
+    await Markers(client, member, database).insert([one for _, one in write.markers])
 
 
 async def _primary(client: Any) -> Any:
     with suppress():
         select = client._select_server  # noqa: SLF001
         return await resolved(select(writable_server_selector, None, "insert"))
-
-
-async def _command(
-    client: Any,
-    member: Any,
-    database: str,
-    command: dict[str, Any],
-    connection: Any = None,
-    *,
-    session: Any = None,
-) -> Any:
-    """Sends a command to one member. The public methods of pymongo could select another one."""
-    needs_primary = "insert" in command or (session is not None and session.in_transaction)
-    preference = ReadPreference.PRIMARY if needs_primary else ReadPreference.PRIMARY_PREFERRED
-
-    def send(used: Any) -> Any:
-        options = {"session": session, "client": client, "publish_events": False}
-        return used.command(database, command, preference, **options)
-
-    with suppress():
-        if connection is not None:
-            return await resolved(send(connection))
-        checkout = client._checkout(member, session)  # noqa: SLF001
-        if isinstance(client, AsyncMongoClient):
-            async with checkout as used:
-                return await send(used)
-        with checkout as used:
-            return send(used)

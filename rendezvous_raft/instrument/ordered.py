@@ -1,24 +1,21 @@
 """The base for datastores whose replicas apply changes in order: SQL, Redis and MongoDB.
 
 There, a marker that follows a call proves that the call has arrived, whatever the call was. So the
-hooks never change a call. `writes.py` follows a write, and `evidence.py` lets a read wait.
+hooks never change a call. `tracking/writes.py` follows a write, and `tracking/reads.py` a read.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Iterable
 from typing import Any, Self
 
-from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.earlier import wait_for_earlier
-from rendezvous_raft.instrument.evidence import Experience, Read, Snapshot, Source, StaleSnapshot
 from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported, Rule
 from rendezvous_raft.instrument.unmatched import Unmatched
-from rendezvous_raft.instrument.writes import Write
-from rendezvous_raft.shims.flavors import resolved, run_now
-from rendezvous_raft.shims.tracking import is_suppressed
+from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked
+from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.sources import Snapshot, Source, StaleSnapshot
+from rendezvous_raft.tracking.writes import Write
 
 __all__ = [
     "OrderedInstrumentor",
@@ -29,6 +26,9 @@ __all__ = [
     "checkpoint",
     "checkpoint_async",
 ]
+
+SERVERS_MAX = 1_000
+"""Servers whose rules an instrumentor remembers."""
 
 _instrumented: dict[OrderedInstrumentor, None] = {}
 
@@ -67,9 +67,12 @@ class OrderedInstrumentor(Instrumentor):
     writes and reads can name it as `host:port`.
     """
 
+    works_standalone = True
+
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
-        self._experience = Experience()
+        self._served: dict[str, list[Rule]] = {}
+        """The rules of each server."""
         self._unmatched_servers = Unmatched(self.rules, "servers")
 
     def instrument(self) -> Self:
@@ -91,15 +94,25 @@ class OrderedInstrumentor(Instrumentor):
     def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]:
         """Returns the rules for data with these names on a server. None: it may be any data."""
         self._unmatched_servers.note([server, server.rpartition("/")[0]])
+        if (served := self._served.get(server)) is None:
+            if len(self._served) >= SERVERS_MAX:
+                self._served = {}
+            served = self._served[server] = [one for one in self.rules if one.serves(server)]
         named = None if names is None else self.matching(names)
         return [
             rule
-            for rule in self.active_rules
-            if (named is None or rule.is_whole or rule in named) and rule.serves(server)
+            for rule in served
+            if (named is None or rule.is_whole or rule in named) and not is_tracked(rule.service)
         ]
 
     def begin_write(
-        self, rules: Iterable[Rule], server: str, *, origin: str = "", is_async: bool = False
+        self,
+        rules: Iterable[Rule],
+        server: str,
+        *,
+        origin: str = "",
+        is_async: bool = False,
+        **details: Any,
     ) -> Write:
         """Begins a write of the current request, which its context names from now on.
 
@@ -108,10 +121,12 @@ class OrderedInstrumentor(Instrumentor):
             server: The server that executes it.
             origin: See `Source.origin`.
             is_async: Whether the driver is one for asyncio.
+            details: See `Write`.
         """
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
-        write = Write(self._async_client if is_async else self._client, session, server, origin)
+        client = self._async_client if is_async else self._client
+        write = Write(client, session, server, origin, is_async=is_async, **details)
         write.add(rules)
         return write
 
@@ -122,21 +137,8 @@ class OrderedInstrumentor(Instrumentor):
             StaleSnapshot: The transaction is older than one of them.
             RendezvousError: See `WaitBeforeRead.wait`.
         """
-        run_now(self._before_read(self._client, rules, source))
+        run_now(self.reader.wait(rules, source, is_async=False))
 
     async def before_read_async(self, rules: Iterable[Rule], source: Source) -> None:
         """See `before_read`."""
-        await self._before_read(self._async_client, rules, source)
-
-    async def _before_read(
-        self, client: Client | AsyncClient, rules: Iterable[Rule], source: Source
-    ) -> None:
-        async def wait(rule: Rule) -> None:
-            if (session := current_session()) is not None:
-                await Read(client, session, rule, source, self._experience).wait()
-
-        for rule in rules:
-            await wait_for_earlier(rule, wait, source.server)
-            await wait(rule)
-        if source.snapshot is not None and not source.snapshot.is_taken:
-            source.snapshot.taken_s = time.monotonic()
+        await self.reader.wait(rules, source, is_async=True)

@@ -14,6 +14,7 @@ A header would also reach a host that a trusted one redirects to. So the hooks r
 that send one call to one host, after the library has decided to follow a redirect. gRPC follows no
 redirects, so its channels get the interceptors of `propagation/grpc.py`.
 """
+# ruff: noqa: PLC0415 - only an application that uses gRPC loads it
 
 from __future__ import annotations
 
@@ -27,9 +28,6 @@ from inspect import signature
 from typing import Any
 from urllib.parse import urlsplit
 
-import grpc
-
-from rendezvous_raft.client._transport import CHANNEL_OPTIONS
 from rendezvous_raft.context import (
     CONTEXT_HEADER,
     RendezvousContext,
@@ -47,7 +45,6 @@ from rendezvous_raft.propagation import (
     update_context,
 )
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
-from rendezvous_raft.propagation.grpc import ClientInterceptor, aio_client_interceptors
 
 Pattern = re.Pattern[str]
 SENDS = {"Publish", "SendMessage"}
@@ -196,6 +193,10 @@ def _with_attributes(message: dict[str, Any]) -> dict[str, Any]:
 
 
 def _connect(trusted: Pattern, original: Hook, *arguments: Any, **options: Any) -> Any:
+    import grpc
+
+    from rendezvous_raft.propagation.grpc import ClientInterceptor
+
     channel = original(*arguments, **options)
     if _is_trusted(trusted, signature(original).bind(*arguments, **options).arguments):
         return grpc.intercept_channel(channel, ClientInterceptor())
@@ -203,6 +204,8 @@ def _connect(trusted: Pattern, original: Hook, *arguments: Any, **options: Any) 
 
 
 def _connect_async(trusted: Pattern, original: Hook, *arguments: Any, **options: Any) -> Any:
+    from rendezvous_raft.propagation.grpc import aio_client_interceptors
+
     call = signature(original).bind(*arguments, **options)
     if _is_trusted(trusted, call.arguments):
         own = call.arguments.get("interceptors") or ()
@@ -212,6 +215,8 @@ def _connect_async(trusted: Pattern, original: Hook, *arguments: Any, **options:
 
 def _is_trusted(trusted: Pattern, arguments: Mapping[str, Any]) -> bool:
     """Returns whether a channel of gRPC leads to a host that may see the context."""
+    from rendezvous_raft.client._transport import CHANNEL_OPTIONS
+
     # Targets are `posts:50051`, `dns:posts:50051` or `dns://8.8.8.8/posts:50051`.
     address = re.sub(r"^(dns|ipv4|ipv6|xds):(//[^/]*/)?", "", arguments["target"])
     is_for_rendezvous = arguments.get("options") is CHANNEL_OPTIONS

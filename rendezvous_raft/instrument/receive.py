@@ -31,8 +31,8 @@ from functools import partial, wraps
 from inspect import isawaitable, signature
 from typing import Any
 
-from rendezvous_raft.client._calls import check_policy, check_timeout
-from rendezvous_raft.client.arguments import OnMissing
+from rendezvous_raft.client.arguments import OnMissing, OnTimeout
+from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, current_session, use_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import kafka, tasks
@@ -40,7 +40,6 @@ from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
-from rendezvous_raft.propagation.grpc import AioServerInterceptor, ServerInterceptor
 
 SECRET_VARIABLE = "RENDEZVOUS_COOKIE_SECRET"  # noqa: S105 - only its name
 SECRET_LENGTH_MIN = 16
@@ -71,12 +70,18 @@ class Reception:
     """How many seconds a request waits for these writes before it proceeds."""
     cookie_max_age: float = 60.0
     """For how many seconds the cookie names a write."""
+    cookie_fallback_secret: str = field(default="", repr=False)
+    """What signs the cookie if the variable is not set either. `rendezvous init` writes one."""
+    on_timeout: OnTimeout = "raise"
+    """What the reads of HTTP requests and gRPC calls do without evidence. `"proceed"`: they read
+    what is there, and are counted. `"raise"`: they follow their rule, as tasks and messages do."""
 
     def __post_init__(self) -> None:
         for name in ("start_requests", "cookie"):
             if not isinstance(getattr(self, name), bool):
                 raise InvalidArgument.for_field(name, "must be true or false")
         check_policy("on_missing", self.on_missing)
+        check_policy("on_timeout", self.on_timeout)
         self.browser_cookie()  # checks its fields
         if self.libraries is None:
             return
@@ -90,7 +95,7 @@ class Reception:
             return None
         if not self.start_requests:
             raise InvalidArgument.for_field("cookie", "needs start_requests = true")
-        secret = self.cookie_secret or os.environ.get(SECRET_VARIABLE, "")
+        secret = self.cookie_secret or os.getenv(SECRET_VARIABLE) or self.cookie_fallback_secret
         if len(secret) < SECRET_LENGTH_MIN:
             raise InvalidArgument.for_field(
                 "cookie",
@@ -129,6 +134,7 @@ class ReceiverInstrumentor(LibraryPatcher):
                     start_requests=rule.start_requests or other.start_requests,
                     on_missing="raise" if rule.on_missing == "raise" else other.on_missing,
                     cookie=rule.browser_cookie() or other.cookie,
+                    proceeds=rule.on_timeout == "proceed" or other.proceeds,
                 )
         for name in policies.keys() & {"aio-pika", "stomp.py"}:
             policies[name] = replace(policies[name], start_requests=False)
@@ -156,10 +162,14 @@ def _serve_asgi(
 
 
 def _create_server(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+    from rendezvous_raft.propagation.grpc import ServerInterceptor  # noqa: PLC0415 - loads gRPC
+
     return _intercept(ServerInterceptor(admission=arrivals), original, *arguments, **options)
 
 
 def _create_aio_server(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+    from rendezvous_raft.propagation.grpc import AioServerInterceptor  # noqa: PLC0415 - loads gRPC
+
     return _intercept(AioServerInterceptor(admission=arrivals), original, *arguments, **options)
 
 

@@ -8,14 +8,12 @@ Cluster, writes are refused.
 from __future__ import annotations
 
 import random
-import re
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from traceback import walk_tb
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import redis
@@ -24,10 +22,11 @@ import redis.asyncio.client
 import redis.asyncio.cluster
 import redis.client
 import redis.cluster
-from redis.exceptions import ExecAbortError, NoScriptError, ReadOnlyError
+from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, ReadOnlyError
 
-from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument import redis_markers
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source, Write
 from rendezvous_raft.instrument.redis_commands import (
@@ -44,17 +43,22 @@ from rendezvous_raft.instrument.redis_commands import (
     words_of,
 )
 from rendezvous_raft.instrument.redis_connection import Guest, Mode, Trailer, follow
-from rendezvous_raft.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key
-from rendezvous_raft.shims.flavors import resolved, run_now
-from rendezvous_raft.shims.redis import NO_CLUSTER, check_marker_ttl, marker_commands
-from rendezvous_raft.shims.tracking import is_suppressed
+from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
+from rendezvous_raft.markers import (
+    COUNTED as COUNTED_LOCATOR,
+)
+from rendezvous_raft.markers import MARKER_PREFIX, MARKER_TTL_S, NO_CLUSTER, check_marker_ttl
+from rendezvous_raft.protocol import counters
+from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking.sources import Absence, Witness
+from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, look_back
 
 __all__ = ["BLOCKING", "COUNTED", "KEYS", "WRITES", "RedisInstrumentor", "RedisRule"]
 
 ROLE_S = 60.0
 """How long a writer remembers the role of a server."""
-RESTORED_MAX = 10_000
-"""How many markers of its own request a flush writes again."""
 KEYS_SEARCHED_MAX = 10_000
 """How many keys DBSIZE and RANDOMKEY may search to leave out the markers."""
 _CHECKPOINT = "rendezvous_checkpoint"
@@ -70,7 +74,7 @@ class RedisRule(Rule):
     marker_database: int | None = None
     """The database for the markers, which the monitors watch. None: that of the client."""
     marker_ttl: float = MARKER_TTL_S
-    """Seconds for which a marker lasts. A replica that is later never shows it."""
+    """Seconds for which a counter outlasts its last write, if no horizon replaces it before."""
 
     def __post_init__(self) -> None:
         Rule.__post_init__(self)
@@ -83,11 +87,15 @@ class RedisRule(Rule):
         check_marker_ttl(self.marker_ttl)
 
 
-class _Role(NamedTuple):
-    origin: str
-    """The replication id. Empty: the server does not say."""
-    is_replica: bool
-    asked_s: float
+@dataclass(slots=True)
+class _Peer:
+    """What the server at the other end of one socket has said."""
+
+    # A proxy can send the reads of a connection elsewhere without any sign, so reads always look.
+    witness: Witness = field(default_factory=lambda: Witness(is_direct=False))
+    role: Role = field(default_factory=Role)
+    asked_s: float = float("-inf")
+    origins: dict[Place, Origin] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -123,14 +131,11 @@ class RedisInstrumentor(OrderedInstrumentor):
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
-        self._roles: WeakKeyDictionary[object, _Role] = WeakKeyDictionary()
+        self._peers: WeakKeyDictionary[object, _Peer] = WeakKeyDictionary()
         """By socket: behind one address, there may be several servers."""
         self._silent_until_s: dict[str, float] = {}
         self._homes: set[tuple[str, str]] = set()
         """Each service, with the servers on which this process has used its keys."""
-        self._marked: WeakKeyDictionary[Session, dict[tuple[str, str], deque[tuple[Rule, str]]]]
-        self._marked = WeakKeyDictionary()
-        """The markers of each request, by server and origin."""
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`. A SELECT matters also if it comes before the request."""
@@ -182,19 +187,20 @@ class RedisInstrumentor(OrderedInstrumentor):
         effects = effects_of(call.commands) if call.checkpoint is None else Effects(writes_any=True)
         read, written = self._rules_for(guest.server, effects)
         role = await self._role(guest, ROLE_S) if written else None
+        origin = await self._prepare_write(guest, written, effects, role) if role else ""
         if effects.reads_any:
             read = await self._rules_for_any_key(guest, effects, read)
-        source = Source(guest.address, partial(_look, guest), partial(_origin, guest))
-        await self._before_read(self._async_client if call.is_async else self._client, read, source)
+        if read:
+            await self.reader.wait(read, self._source(guest), is_async=call.is_async)
         if guest.loss and (guest.mode.has_selected or getattr(call.store, "watching", False)):
             raise guest.loss  # a new connection would silently lack the SELECT or the WATCH
         guest.mode = after
         if role is None:
             result = await resolved(call.send(call.connection))
         else:
-            result = await self._write(call, guest, effects, written, role)
+            result = await self._write(call, guest, effects, written, origin)
         if effects.reads_any:
-            prefixes = tuple(_settings(rule)[0] for rule in self.rules if rule.serves(guest.server))
+            prefixes = tuple(Place.of(one).prefix for one in self.rules if one.serves(guest.server))
             answers = result if call.is_batch else [result]
             for command, answer in zip(call.commands, answers, strict=False):
                 hide_markers(command, answer, prefixes)
@@ -202,26 +208,54 @@ class RedisInstrumentor(OrderedInstrumentor):
                 result = await _without_markers(call, guest, result, prefixes)
         return result
 
+    async def _prepare_write(
+        self, guest: Guest, written: list[Rule], effects: Effects, role: Role
+    ) -> str:
+        """Returns the origin of a write. It may send commands, so it precedes the call."""
+        if role.is_replica:
+            return ""
+        witness = self._peer(guest).witness
+        origin = await History.of(witness.identity).origin(guest, Place.of(written[0]), role)
+        # A flush deletes the earlier markers, so its own has to replace all of them.
+        session, at_least = current_session(), 1 if effects.flushes else UNREPLACED_MAX
+        assert session is not None  # noqa: S101 - hooks run only within a request
+        for rule in written:
+            look = partial(redis_markers.look, guest)
+            await look_back(session, rule, origin, witness, look, at_least=at_least)
+        return origin
+
     async def _write(
-        self, call: _Call, guest: Guest, effects: Effects, written: list[Rule], role: _Role
+        self, call: _Call, guest: Guest, effects: Effects, written: list[Rule], origin: str
     ) -> Any:
         """Executes a call with its markers.
 
         The branch of a call that may block, or may turn out to be a read, begins after the answer.
         """
+        peer = self._peer(guest)
+        role = peer.role
 
-        def begin(origin: str) -> _Marking:
-            write = self.begin_write(written, guest.address, origin=origin, is_async=call.is_async)
-            places = self._marked.setdefault(write.session, {})
-            marked = places.setdefault((guest.server, origin), deque(maxlen=RESTORED_MAX))
-            markers = [*(marked if effects.flushes else ()), *write.markers]
-            marked += write.markers
-            return _Marking(call, guest, write, origin, markers)
+        def begin() -> _Marking:
+            history = History.of(peer.witness.identity)
+            counter = history.take()
+            ulid = counter.advance(history.clock.now_ms())
+            write = self.begin_write(
+                written,
+                guest.address,
+                origin=origin,
+                is_async=call.is_async,
+                witness=peer.witness,
+                ulid=lambda: ulid,
+                locator=COUNTED_LOCATOR + origin.encode(),
+            )
+            if effects.flushes:
+                history.forget_notes()
+            announces = not self.reader.is_standalone
+            return _Marking(call, guest, write, role, counter, (announces, effects.flushes))
 
         is_plain = effects.is_plain and not (role.is_replica or guest.mode.is_occupied)
         marking = None
         if is_plain and Trailer.fits(call.connection):
-            marking = begin(role.origin)
+            marking = begin()
         result: Any = None
         error: BaseException | None = None
         try:
@@ -238,8 +272,9 @@ class RedisInstrumentor(OrderedInstrumentor):
             elif not is_rejected:
                 if role.is_replica and guest.is_connected:  # it may have been promoted
                     role = await self._role(guest, 0.0)
+                    origin = await self._prepare_write(guest, written, effects, role)
                 if not role.is_replica:
-                    marking = begin(role.origin)
+                    marking = begin()
                     await marking.end_afterwards(error)
         if guest.loss and getattr(call.store, "watching", False):
             raise guest.loss
@@ -268,21 +303,55 @@ class RedisInstrumentor(OrderedInstrumentor):
         rules = self.select(guest.server)
         if rules and (effects.written or effects.writes_any):
             role = await self._role(guest, ROLE_S)
-            if role.origin and not role.is_replica:  # a write must not depend on Rendezvous
+            if role.histories and not role.is_replica:  # a write must not depend on Rendezvous
                 return [one for one in rules if one in named or not one.trust_connection]
         return rules
 
-    async def _role(self, guest: Guest, age_s_max: float) -> _Role:
-        role = self._roles.get(guest.socket) if guest.is_connected else None
-        if role is None or time.monotonic() - role.asked_s >= age_s_max:
-            role = _Role("", is_replica=False, asked_s=time.monotonic())
-            if time.monotonic() >= self._silent_until_s.get(guest.address, 0.0):
-                role = await _ask_role(guest)
-            if guest.loss:  # some proxies answer INFO by hanging up
-                self._silent_until_s[guest.address] = time.monotonic() + ROLE_S
-            if guest.is_connected:
-                self._roles[guest.socket] = role
+    def _peer(self, guest: Guest) -> _Peer:
+        if (socket := guest.socket) is None:
+            return _Peer()
+        return self._peers.get(socket) or self._peers.setdefault(socket, _Peer())
+
+    async def _role(self, guest: Guest, age_s_max: float) -> Role:
+        peer, now_s = self._peer(guest), time.monotonic()
+        if now_s - peer.asked_s < age_s_max:
+            return peer.role
+        role = Role()
+        if now_s >= self._silent_until_s.get(guest.address, 0.0):
+            role = await Role.ask(guest)
+        if guest.loss:  # some proxies answer INFO by hanging up
+            self._silent_until_s[guest.address] = now_s + ROLE_S
+        peer = self._peer(guest)  # the question may have opened the connection
+        peer.role, peer.asked_s = role, now_s
+        if role.histories:
+            peer.witness.identity = "" if role.is_replica else _identity(role, guest)
+        elif not peer.witness.identity:  # a failover ends the socket at least
+            peer.witness.identity = ServerClock().ulid()
         return role
+
+    def _source(self, guest: Guest) -> Source:
+        peer = self._peer(guest)
+
+        async def look(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+            try:
+                return await redis_markers.look(guest, rule, branch_ids)
+            except redis.ResponseError as error:
+                await self._role(guest, ROLE_S)  # the primary needs no look
+                raise (
+                    RuntimeError(error) if isinstance(error, NoPermissionError) else error
+                ) from None
+
+        async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+            place = Place.of(rule)
+            if place not in peer.origins or not redis_markers.is_late(peer.origins[place], missing):
+                role = await self._role(guest, 0.0)
+                peer.origins[place] = await redis_markers.describe(guest, rule, role)
+            return peer.origins[place].explain(missing, "")
+
+        async def origin() -> str:
+            return _identity(await self._role(guest, ROLE_S), guest)
+
+        return Source(guest.address, look, origin, witness=peer.witness, explain=explain)
 
     def _command_in_cluster(self, original: Hook, store: Any, *command: Any, **options: Any) -> Any:
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
@@ -297,14 +366,25 @@ class _Marking:
     """Writes the markers of one call, and ends its `Write`. Raises only if it is cancelled."""
 
     def __init__(
-        self, call: _Call, guest: Guest, write: Write, origin: str, markers: list[tuple[Rule, str]]
+        self,
+        call: _Call,
+        guest: Guest,
+        write: Write,
+        role: Role,
+        counter: Counter,
+        extras: tuple[bool, bool],
     ) -> None:
         self.write = write
-        self._markers = markers
+        self._counter, self._guest, self._pool = counter, guest, call.store.connection_pool
+        self._announces, flushes = extras
+        self._restored = write.replaces if flushes else []
+        """The markers that a flush deletes, although monitors may still look for them."""
+        self._identity = _identity(role, guest)
+        """Empty: a marker on another connection may reach another history."""
+        self._history = History.of(write.witness.identity if write.witness else "")
+        self._proofs: list[bool] = []
+        """For each command that was sent last, whether its marker depends on it."""
         self.trailer = Trailer(call.connection, self._commands(guest))
-        self._pool = call.store.connection_pool
-        self._guest = guest
-        self._origin = origin
 
     async def end_together(self, error: BaseException | None, *, is_rejected: bool) -> None:
         """Takes the answers to the markers that `trailer` has sent."""
@@ -320,20 +400,23 @@ class _Marking:
 
     async def _end(self, error: BaseException | None, mark: Callable[[], Any]) -> None:
         if error is not None and not self._guest.is_connected:
-            self._origin = ""  # nothing was acknowledged, so a failover loses nothing
+            self._identity = ""  # nothing was acknowledged, so a failover loses nothing
             self.write.marker_failed(error, self._apart)
             return
         try:
             await mark()
         except BaseException as failure:
             # A server that was not known as a primary, and is a replica, has changed nothing.
-            if isinstance(failure, ReadOnlyError) and not self._origin:
+            if isinstance(failure, ReadOnlyError) and not self._identity:
                 self.write.rolled_back()
-            self.write.marker_failed(failure, self._apart)
+            self.write.marker_failed(failure, self._apart, checks_server=bool(self._identity))
             if not isinstance(failure, Exception):
                 raise
         else:
             self.write.committed()
+            self._counter.listed_in.update(Place.of(rule) for rule, _ in self.write.markers)
+            if self._identity or not self._guest.mode.is_occupied:
+                self._history.give_back(self._counter)
 
     async def _apart(self) -> None:
         """Writes the markers on a new connection, which takes no place in the pool."""
@@ -341,7 +424,7 @@ class _Marking:
         guest = Guest(connection)
         try:
             await resolved(connection.connect())
-            if self._origin and await _origin(guest) != self._origin:
+            if self._identity and _identity(await Role.ask(guest), guest) != self._identity:
                 raise redis.RedisError("the primary has changed, and may have lost the write")
             await self._send(guest)
         finally:
@@ -352,17 +435,27 @@ class _Marking:
         await self._receive(guest)
 
     async def _receive(self, guest: Guest) -> None:
-        # Monitors also find a marker whose entry in the stream is missing.
-        for answer in (await guest.receive(2 * len(self._markers)))[::2]:
-            if isinstance(answer, Exception):
+        answers = await guest.receive(len(self._proofs))
+        for answer, is_proof in zip(answers, self._proofs, strict=True):
+            if is_proof and isinstance(answer, Exception):
                 raise answer
 
     def _commands(self, guest: Guest) -> list[Command]:
         commands: list[Command] = []
-        for rule, branch_id in self._markers:
-            prefix, database, ttl_s = _settings(rule)
-            marking = marker_commands(branch_id, rule.service, prefix, ttl_s)
-            commands += (guest.addressed(command, database) for command in marking)
+        self._proofs = []
+        for rule, branch_id in self.write.markers:
+            place = Place.of(rule)
+            if guest is self._guest or self._identity:
+                own = self._counter.commands(branch_id, place)
+            else:
+                own = [redis_markers.lone_marker(branch_id, place)]
+            if self._announces:
+                own.append(redis_markers.announcement(branch_id, rule.service, place))
+            for _, earlier in (one for one in self._restored if one[0] is rule):
+                key, value = counters.counter_of(earlier, place.prefix)
+                own.append(("SET", key, value, "EX", place.ttl_s, "NX"))
+            commands += (guest.addressed(command, place.database) for command in own)
+            self._proofs += [True, *[False] * (len(own) - 1)]
         return commands
 
 
@@ -413,28 +506,5 @@ async def _without_markers(
     return None if is_complete else answer
 
 
-async def _look(guest: Guest, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
-    prefix, database, _ = _settings(rule)
-    keys = [marker_key(one, prefix) for one in branch_ids]
-    values = await guest.ask(guest.addressed(("MGET", *keys), database))
-    return [one for one, value in zip(branch_ids, values, strict=True) if value]
-
-
-async def _origin(guest: Guest) -> str:
-    return (await _ask_role(guest)).origin
-
-
-async def _ask_role(guest: Guest) -> _Role:
-    try:
-        facts = text(await guest.ask(("INFO", "replication")))
-    except redis.RedisError:
-        facts = ""
-    found = re.search(r"master_replid:(\w+)", facts)
-    origin = f"{found[1]}/{guest.database}" if found else ""
-    return _Role(origin, "role:slave" in facts, time.monotonic())
-
-
-def _settings(rule: Rule) -> tuple[str, int | None, float]:
-    if isinstance(rule, RedisRule):
-        return rule.prefix, rule.marker_database, rule.marker_ttl
-    return MARKER_PREFIX, None, MARKER_TTL_S
+def _identity(role: Role, guest: Guest) -> str:
+    return f"{role.histories[0]}/{guest.database}" if role.histories else ""

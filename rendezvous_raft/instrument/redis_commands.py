@@ -80,7 +80,7 @@ NEUTRAL = frozenset(_WITHOUT_DATA.split())
 _SCRIPTS = frozenset({"EVAL", "EVALSHA", "FCALL"})
 _STORING = frozenset({"GEORADIUS", "GEORADIUSBYMEMBER", "SORT"})
 """They write only with the option STORE."""
-_OURS = re.compile(r"stream:.+|.+-[0-9A-Z]{26}")
+_OURS = re.compile(r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)")
 _ANY_KEY = frozenset(_READING_ANY_KEY.split())
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 

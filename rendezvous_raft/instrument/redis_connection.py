@@ -1,6 +1,6 @@
 """Sends our commands on a connection of the application, without disturbing it.
 
-The coroutines serve both kinds of connections of redis-py. See `shims/flavors.py`.
+The coroutines serve both kinds of connections of redis-py. See `tracking/flavors.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 import redis
 
 from rendezvous_raft.instrument.redis_commands import Command, text, words_of
-from rendezvous_raft.shims.flavors import resolved
+from rendezvous_raft.tracking.flavors import resolved
 
 _IN_DATABASE = "redis.call('SELECT', ARGV[1]) return redis.call(unpack(ARGV, 2))"
 """The SELECT of a script ends with the script, so the connection keeps its database."""
@@ -21,6 +21,10 @@ _OCCUPYING = frozenset(
     {"MONITOR", "MULTI", "PSUBSCRIBE", "PSYNC", "QUIT", "SSUBSCRIBE", "SUBSCRIBE", "SYNC"}
 )
 _MODAL = _OCCUPYING | {"CLIENT", "DISCARD", "EXEC", "RESET", "SELECT"}
+
+
+class Occupied(redis.RedisError, RuntimeError):
+    """The connection cannot take a command of ours. See `Source.look` for the second base."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +105,7 @@ class Guest:
     async def send(self, commands: Sequence[Command]) -> None:
         """Sends commands. The caller must receive their answers."""
         if self.mode.is_occupied:
-            raise redis.RedisError("the connection is within MULTI, or gets no answers")
+            raise Occupied("the connection is within MULTI, or gets no answers")
         try:
             await resolved(self._connection.send_packed_command([_pack(commands)]))
         except Exception as error:

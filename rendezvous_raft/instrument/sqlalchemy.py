@@ -26,14 +26,15 @@ from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_t
 from rendezvous_raft.instrument.sql.link import (
     Address,
     Link,
+    Peer,
     Reopen,
     Status,
     as_rows,
 )
 from rendezvous_raft.instrument.sql.statements import Statement, Step
-from rendezvous_raft.shims.flavors import run_now
-from rendezvous_raft.shims.sql import SQLALCHEMY_DIALECTS
-from rendezvous_raft.shims.tracking import suppress as uninstrumented
+from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
+from rendezvous_raft.tracking.blocks import suppress as uninstrumented
+from rendezvous_raft.tracking.flavors import run_now
 
 
 class SqlAlchemyInstrumentor(SqlInstrumentor):
@@ -52,7 +53,8 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         for name in _ENDS:
             yield Connection, name, Always(self._end, name)
 
-    def _link_to(self, target: Any) -> Link | None:
+    def link_to(self, target: Any) -> Link | None:
+        """See `SqlInstrumentor.link_to`."""
         connection = target.connection() if hasattr(target, "get_bind") else target
         is_ours = isinstance(connection, Connection) and _is_supported(connection)
         return _SqlAlchemyLink(connection) if is_ours else None
@@ -152,6 +154,10 @@ class _SqlAlchemyLink(Link):
         host = url.host or f"engine-{id(self.connection.engine.pool)}"
         port = url.port or (3306 if self.dialect.is_mysql else 5432)
         return Address(host, port, url.database or "", url.username or "")
+
+    def peer(self) -> Peer:
+        peer: Peer = self.connection.info.setdefault("rendezvous", Peer())  # it outlasts a checkout
+        return peer
 
     def status(self) -> Status:
         if not self.connection._still_open_and_dbapi_connection_is_valid:

@@ -161,7 +161,7 @@ class PostgresPrimary(SqlPrimary):
     """A database of PostgreSQL."""
 
     server_type = "rendezvous_raft.monitor.probes.postgres:PostgresServer"
-    statements = sql.POSTGRES_SCHEMA
+    statements = markers.POSTGRES_SCHEMA
     default_port = 5432
     insert = "INSERT INTO {} (branch_id) VALUES ($1) ON CONFLICT DO NOTHING"
     quote = '"'
@@ -171,7 +171,7 @@ class MysqlPrimary(SqlPrimary):
     """A database of MySQL or MariaDB."""
 
     server_type = "rendezvous_raft.monitor.probes.mysql:MysqlServer"
-    statements = sql.MYSQL_SCHEMA
+    statements = markers.MYSQL_SCHEMA
     default_port = 3306
     insert = "INSERT INTO {} (branch_id) VALUES (%s) ON DUPLICATE KEY UPDATE branch_id = branch_id"
     writer_rights = f"INSERT, UPDATE and SELECT on {markers.MARKER_TABLE}"
@@ -195,6 +195,8 @@ class MongoDbPrimary(OrderedPrimary):
         return (
             f"db.{markers.MARKER_TABLE}.createIndex({{{markers.MONGODB_WRITTEN_AT}: 1}},"
             f" {{expireAfterSeconds: {markers.MARKER_TTL_S}}})\n"
+            f'db.{markers.MARKER_TABLE}.replaceOne({{_id: "{markers.MONGODB_HORIZON_ALLOWED}"}},'
+            " {}, {upsert: true})\n"
             "// For each collection that MongoDbShim writes:\n"
             f'db.COLLECTION.createIndex({{"{markers.MONGODB_INDEX}": 1}}, {{sparse: true}})'
         )

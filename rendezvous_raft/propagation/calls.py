@@ -53,6 +53,10 @@ class Admission(Protocol):
     def cookie(self) -> BrowserCookie | None:
         """The cookie for browsers, if it is turned on."""
 
+    @property
+    def proceeds(self) -> bool:
+        """See `Session.proceeds`. It applies to all calls, also to those with a context."""
+
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of such a call."""
 
@@ -269,7 +273,9 @@ class IncomingCall:
                 self.session = current_session()
             if is_damaged and self.session is not None:
                 self.session.note_loss()
-        if self._cookie is not None and self.session is not None:
+        if admission is not None and self.session is not None:
+            self.session.proceeds = admission.proceeds
+        if cookies and self._cookie is not None and self.session is not None:
             self._cookie.receive(cookies, self.session)
 
     def http_headers(self, *, is_secure: bool) -> dict[str, str]:
@@ -277,8 +283,12 @@ class IncomingCall:
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return self.response_headers()
+        is_finished = session.is_private  # first, because taking the context ends that
         context = _fitting(session, session.context)
-        return {"set-cookie": self._cookie.extend(self._cookies, context, is_secure=is_secure)}
+        cookie = self._cookie.extend(
+            self._cookies, context, is_secure=is_secure, is_finished=is_finished
+        )
+        return {"set-cookie": cookie}
 
     def response_headers(self) -> dict[str, str]:
         """Returns the header for the response if there is something that the caller does not know.
@@ -292,9 +302,12 @@ class IncomingCall:
         context = session.context
         known = received.unacknowledged
         new = tuple(branch for branch in context.unacknowledged if branch not in known)
-        if not new and context.min_revision == received.min_revision:
+        lineage = context.lineage and replace(context.lineage, earlier=())
+        named = dict(received.lineage.markers) if received.lineage else {}
+        has_new_markers = not session.markers.keys() <= named.keys()
+        if not (new or has_new_markers) and context.min_revision == received.min_revision:
             return {}
-        answer = _fitting(session, replace(context, unacknowledged=new))
+        answer = _fitting(session, replace(context, unacknowledged=new, lineage=lineage))
         if answer.unacknowledged == (UNCONFIRMED,) and self._on_dropped is not None:
             self._on_dropped("too_long")
         return answer.to_headers()

@@ -21,26 +21,23 @@ import redis.cluster
 from redis.exceptions import ExecAbortError
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.markers import (
     MARKER_PREFIX,
     MARKER_TTL_S,
+    NO_CLUSTER,
     Layout,
+    check_marker_ttl,
     marker_key,
     stream_key,
 )
 from rendezvous_raft.shims.branch_list import advise
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
 
-MARKER_TTL_S_MIN = 7_200
-"""Readers expect the markers of the last hour on every replica."""
 STREAM_ENTRIES_MAX = 10_000
 """Length of a stream, roughly. A monitor that misses entries finds the markers themselves."""
 
 Pipeline = redis.client.Pipeline | redis.asyncio.client.Pipeline
 CLUSTER = (redis.cluster.ClusterPipeline, redis.asyncio.cluster.ClusterPipeline)
-NO_CLUSTER = "Redis Cluster may store the data and its marker on different servers"
-"""Why a cluster is not supported (T4)."""
 
 
 def is_rejected(error: Exception) -> bool:
@@ -279,16 +276,3 @@ def marker_commands(
         ("SET", marker_key(branch_id, prefix), time.time_ns() // 1_000_000, "EX", int(ttl_s)),
         ("XADD", stream, "MAXLEN", "~", STREAM_ENTRIES_MAX, "*", "branch", branch_id),
     ]
-
-
-def check_marker_ttl(ttl_s: object) -> float:
-    """Returns the lifetime of markers.
-
-    Raises:
-        InvalidArgument: It is out of range.
-    """
-    if not isinstance(ttl_s, int | float) or not MARKER_TTL_S_MIN <= ttl_s <= MARKER_TTL_S:
-        raise InvalidArgument.for_field(
-            "marker_ttl", f"must be {MARKER_TTL_S_MIN} to {MARKER_TTL_S} seconds"
-        )
-    return ttl_s

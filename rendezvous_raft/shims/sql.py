@@ -27,6 +27,14 @@ from typing import Any
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import current_session
 from rendezvous_raft.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
+from rendezvous_raft.shims.sql_drivers import (
+    MISSING_TABLE,
+    MISSING_TABLES,
+    ROLLED_BACK_BY_MYSQL,
+    UNKNOWN_TO_POSTGRES,
+    error_code,
+    of_this_thread,
+)
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker
 
 _INSERT = f"INSERT INTO {MARKER_TABLE} (branch_id) VALUES "  # noqa: S608 - a constant
@@ -34,21 +42,9 @@ _INSERT = f"INSERT INTO {MARKER_TABLE} (branch_id) VALUES "  # noqa: S608 - a co
 INSERT_INTO_POSTGRES = _INSERT + "({}) ON CONFLICT DO NOTHING"
 INSERT_INTO_MYSQL = _INSERT + "({}) ON DUPLICATE KEY UPDATE branch_id = branch_id"
 
-SQLALCHEMY_DIALECTS = {"postgresql", "mysql", "mariadb"}
 MYSQL_IN_TRANSACTION = 1
 """Bit of a connection's `server_status`."""
 
-MISSING_TABLES = {"42P01", 1146}
-"""The errors of PostgreSQL and MySQL for a table that does not exist."""
-ROLLED_BACK_BY_MYSQL = {1213, 3101}
-"""Errors with which a COMMIT is refused: a deadlock or conflict in Galera or Group Replication."""
-UNKNOWN_TO_POSTGRES = ("08", "40003", "57P", "58", "XX")
-"""Prefixes of errors that can end a connection after its COMMIT took effect."""
-
-MISSING_TABLE = (
-    f"The table {MARKER_TABLE} must be in the schema of your data. Create it with: rendezvous"
-    " monitor schema --datastore postgres|mysql --endpoint URL --apply"
-)
 UNKNOWN = "The transaction may be committed. To repeat it, call tagged(connection, branch_id={!r})."
 
 _log = logging.getLogger(__name__)
@@ -388,17 +384,6 @@ def _warn_of(tracker: WriteTracker | AsyncWriteTracker) -> None:
         _log.warning("%s: %s", tracker.service, COMPAT_OVERWRITE_WARNING)
 
 
-def of_this_thread(connection: Any) -> Any:
-    """Returns what stands behind an object that threads share, but that differs in each thread."""
-    if hasattr(connection, "registry"):  # `scoped_session` of SQLAlchemy
-        return connection.registry()
-    if type(connection).__module__ == "django.utils.connection":
-        from django.db import connections  # noqa: PLC0415 - the application has it
-
-        return connections[connection.alias]
-    return connection
-
-
 def _first_statement(connection: Any) -> str:
     """Returns a statement after which a connection of psycopg is in a transaction.
 
@@ -406,17 +391,3 @@ def _first_statement(connection: Any) -> str:
     savepoint.
     """
     return "BEGIN" if connection.autocommit else "SELECT 1"
-
-
-def error_code(error: BaseException) -> str | int | None:
-    """Returns the SQLSTATE of PostgreSQL or the error number of MySQL, None if there is none."""
-    # SQLAlchemy and Django wrap the error of the driver.
-    error = getattr(error, "orig", None) or error
-    if type(error).__module__ == "django.db.utils":
-        error = error.__cause__ or error
-    number = next(iter(error.args), None)
-    if isinstance(number, dict):  # pg8000
-        return number.get("C")
-    # psycopg2 has another name for the SQLSTATE.
-    sqlstate: str | None = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-    return number if isinstance(number, int) and not isinstance(error, OSError) else sqlstate

@@ -26,8 +26,6 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
-from contextlib import suppress as ignore
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,101 +34,45 @@ from rendezvous_raft.client._calls import find_request
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import current_session
-from rendezvous_raft.errors import InvalidArgument, RendezvousError
+from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.limits import ID_BYTES_MAX
 from rendezvous_raft.markers import Layout, bid_of
-from rendezvous_raft.shims.registrar import Registration
+from rendezvous_raft.tracking.blocks import (
+    confirm_writes,
+    is_confirming,
+    is_suppressed,
+    is_tracked,
+    suppress,
+    suppressed,
+    tracking,
+)
+from rendezvous_raft.tracking.registrar import WRITTEN, Registration, confirm, confirm_async
+
+__all__ = [
+    "REJECTED_MAX",
+    "WRITTEN",
+    "AsyncWriteTracker",
+    "IsRejected",
+    "OpenWrite",
+    "OwnWrite",
+    "WriteTracker",
+    "confirm",
+    "confirm_async",
+    "confirm_writes",
+    "is_confirming",
+    "is_suppressed",
+    "is_tracked",
+    "suppress",
+]
 
 IsRejected = Callable[[Any], bool]
 """Whether the datastore has definitely not executed a write that ended with this error. With
 asyncio, the error can also be a `CancelledError`."""
 
-WRITTEN = (
-    "The datastore has executed the write, but its branch is not registered. Readers without the"
-    " context of this request may miss the data."
-)
 REJECTED_MAX = 1_000
 """Rejected writes that a tracker remembers."""
 
 _ids = IdFactory()
-_suppressed: ContextVar[bool] = ContextVar("rendezvous_suppressed", default=False)
-_tracked: ContextVar[tuple[set[str], ...]] = ContextVar("rendezvous_tracked", default=())
-"""For each `track` block, the service whose write it tracks. Its set is empty after the block."""
-_confirmed: ContextVar[bool] = ContextVar("rendezvous_confirmed", default=False)
-
-
-@contextmanager
-def confirm_writes() -> Generator[None]:
-    """Makes each write in the block wait until its branch is registered.
-
-    Use it where somebody reads the data without the context of the request, for example in another
-    request. If the registration fails, the write raises its error, although the data exists.
-    """
-    token = _confirmed.set(True)
-    try:
-        yield
-    finally:
-        _confirmed.reset(token)
-
-
-def is_confirming() -> bool:
-    """Returns whether the caller is within `confirm_writes`."""
-    return _confirmed.get()
-
-
-def confirm(registration: Registration) -> None:
-    """Blocks until the branch of an executed write is registered, or raises why it is not."""
-    try:
-        registration.future().result()
-    except RendezvousError as error:
-        error.add_note(WRITTEN)
-        raise
-
-
-async def confirm_async(registration: Registration) -> None:
-    """See `confirm`."""
-    with ignore(RendezvousError):
-        await asyncio.wrap_future(registration.future())
-    confirm(registration)
-
-
-@contextmanager
-def suppress() -> Generator[None]:
-    """Turns the instrumentation off within the block: writes are not tracked, reads do not wait.
-
-    Use it for data that needs no consistency, or to read what happens to be there.
-    """
-    token = _suppressed.set(True)
-    try:
-        yield
-    finally:
-        _suppressed.reset(token)
-
-
-def is_suppressed() -> bool:
-    """Returns whether the instrumentation must leave calls alone."""
-    return _suppressed.get()
-
-
-@contextmanager
-def _tracking(service: str) -> Generator[None]:
-    """Lets the instrumentation leave the data of a service alone within the block.
-
-    The block tracks its writes of this data, and a read would wait for that very write.
-    """
-    own = {service}
-    _tracked.set((*filter(None, _tracked.get()), own))
-    try:
-        yield
-    finally:
-        # Frameworks may end the block in another thread, which could not reset the variable. Tasks
-        # that the block has started also see that it is over.
-        own.clear()
-
-
-def is_tracked(service: str) -> bool:
-    """Returns whether a `track` block around the caller tracks the writes of a service."""
-    return any(service in own for own in _tracked.get())
 
 
 class _Writes:
@@ -188,7 +130,7 @@ class _Writes:
     @property
     def _is_confirmed(self) -> bool:
         """Whether the write waits for the registration. Readers of the original have no context."""
-        return self.layout.is_compat or _confirmed.get()
+        return self.layout.is_compat or is_confirming()
 
 
 def _is_never_rejected(_: object) -> bool:
@@ -219,11 +161,11 @@ class OwnWrite:
         self._forget = forget
 
     def __enter__(self) -> str:
-        self._token = _suppressed.set(True)
+        self._token = suppressed.set(True)
         return self.registration.branch_id
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        _suppressed.reset(self._token)
+        suppressed.reset(self._token)
         if isinstance(error, Exception | asyncio.CancelledError) and self._is_rejected(error):
             self._forget(self.registration)
 
@@ -306,7 +248,7 @@ class WriteTracker(_Writes):
         registration = self._begin(self._client, branch_id, locator)
         return OpenWrite(
             registration.branch_id,
-            lambda: _tracking(self.service),
+            lambda: tracking(self.service),
             lambda: self._forget(registration) if branch_id is None else None,
             lambda: confirm(registration) if is_confirmed else None,
         )
@@ -339,7 +281,7 @@ class AsyncWriteTracker(_Writes):
         is_confirmed = self._is_confirmed
         registration = self._begin(self._client, branch_id, locator)
         try:
-            with _tracking(self.service):
+            with tracking(self.service):
                 yield registration.branch_id
         except (Exception, asyncio.CancelledError) as error:
             if is_rejected(error):

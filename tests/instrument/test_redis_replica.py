@@ -36,7 +36,7 @@ from rendezvous_raft.instrument import (
 )
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.markers import marker_key
-from rendezvous_raft.shims.flavors import resolved
+from rendezvous_raft.tracking.flavors import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
 
@@ -336,7 +336,7 @@ def test_a_replica_without_a_monitor_is_found_out(servers, instrument, rendezvou
 def test_no_marker_is_expected_of_a_rejected_write(
     servers, instrument, rendezvous_server, monkeypatch
 ):
-    monkeypatch.setattr("rendezvous_raft.instrument.writes.Ledger.end", lambda *_: None)
+    monkeypatch.setattr("rendezvous_raft.tracking.writes.Ledger.end", lambda *_: None)
     servers.pause()
     with instrument().request():
         with pytest.raises(redis.ResponseError):

@@ -34,9 +34,9 @@ from rendezvous_raft.instrument import (
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
 from rendezvous_raft.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
-from rendezvous_raft.shims.flavors import resolved
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
+from rendezvous_raft.tracking.flavors import resolved
 
 POSTS = Rule(service="posts", patterns=["blog.items"], regions=["eu", "us"], timeout=0.02)
 IGNORING_CASE = {"locale": "en", "strength": 2}

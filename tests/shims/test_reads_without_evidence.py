@@ -23,8 +23,8 @@ from rendezvous_raft.propagation import (
     find_context,
     update_context,
 )
-from rendezvous_raft.shims.reading import WaitBeforeRead
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker
+from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 STRICT, LENIENT = WaitBeforeRead(["posts"]), WaitBeforeRead(["posts"], "proceed", "proceed")
 PAIRS = [("other", None), ("rendezvous-context", b"1;r=r1")]

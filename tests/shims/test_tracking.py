@@ -23,7 +23,6 @@ from rendezvous_raft import (
     RendezvousError,
 )
 from rendezvous_raft.client import background
-from rendezvous_raft.shims import registrar
 from rendezvous_raft.shims.tracking import (
     WRITTEN,
     AsyncWriteTracker,
@@ -32,6 +31,7 @@ from rendezvous_raft.shims.tracking import (
     is_tracked,
 )
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking import registrar
 
 Write = Callable[..., RendezvousContext]
 

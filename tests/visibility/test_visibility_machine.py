@@ -26,7 +26,7 @@ from chaos.benches.virtual_time import VirtualLoop, advance
 from rendezvous_raft import RequestExpired, RequestNotFound
 from rendezvous_raft.context import Session
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, GROUPS_VERSION
-from rendezvous_raft.shims import reading
+from rendezvous_raft.tracking import waits as reading
 
 pytestmark = pytest.mark.slow
 

@@ -30,8 +30,8 @@ from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
-from rendezvous_raft.shims.reading import WaitBeforeRead
 from rendezvous_raft.testing.connections import ENDPOINT, ONCE
+from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 MINUTE, HOUR, DAY = 60, 3_600, 86_400
 LIMITS = NodeLimits(pulse_elapsed_ms_max=DAY * 1000, entry_pace_ms_max=0)

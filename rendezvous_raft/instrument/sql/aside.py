@@ -17,7 +17,7 @@ from rendezvous_raft.instrument.ordered import Write
 from rendezvous_raft.instrument.sql.catalog import Catalog, Facts, Rows
 from rendezvous_raft.instrument.sql.link import SAVEPOINT, Link, Reopen, Status
 from rendezvous_raft.instrument.sql.state import State
-from rendezvous_raft.shims.sql import MISSING_TABLE, MISSING_TABLES, error_code
+from rendezvous_raft.shims.sql_drivers import MISSING_TABLE, MISSING_TABLES, error_code
 
 OTHER_DATABASE = "If the database is not that of the service, set `servers` in the rule"
 ALREADY_FAILED = "25P02"
@@ -30,7 +30,7 @@ class Aside:
     """Our statements during one call of the application."""
 
     def __init__(self, link: Link, state: State, catalog: Catalog) -> None:
-        self.catalog = catalog
+        self.catalog, self.dialect = catalog, link.dialect
         self.fatal: Exception | None = None
         """The error with which one of them has lost the connection or the transaction."""
         self._link, self._state = link, state
@@ -77,8 +77,22 @@ class Aside:
     async def look(self, rule: Rule, branch_ids: Sequence[str]) -> Rows:
         """Returns the markers that the connection sees. See `Dialect.look`."""
         await self._protect_snapshot()
-        schema = (await self.facts()).schema(rule)
-        return await self._run(self._link.dialect.look(schema, branch_ids), "ROLLBACK")
+        facts = await self.facts()
+        query = self.dialect.look(facts.schema(rule), branch_ids, is_subscriber=facts.is_subscriber)
+        return await self._run(query, "ROLLBACK")
+
+    async def query(self, text: str) -> Rows:
+        """Does what `ask` does for a query of a table, but raises its error."""
+        await self._protect_snapshot()
+        return await self._run(text, "ROLLBACK")
+
+    async def change(self, text: str) -> None:
+        """Runs a statement that writes. Commits it if the connection has no transaction."""
+        await self._run(text, "COMMIT")
+
+    async def would_fix_snapshot(self) -> bool:
+        """Returns whether a query of ours would fix what the transaction sees."""
+        return self._is_fresh() and await self.is_fixed()
 
     async def insert(self, writes: Sequence[Write]) -> None:
         """Writes markers in the open transaction. Commits them if it is empty, or none."""
@@ -96,7 +110,7 @@ class Aside:
             if self.is_free() and not self._state.is_open:
                 await self.insert([write])
             else:
-                await _insert_elsewhere(self._link.reopener(), (await self.facts()).identity, write)
+                await insert_elsewhere(self._link.reopener(), (await self.facts()).identity, write)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             await self.retry_later([write], error)
         else:
@@ -133,13 +147,13 @@ class Aside:
             identity = (self.catalog.known_facts or known).identity
             if error_code(error) in MISSING_TABLES:
                 error = LookupError(f"{error}. {MISSING_TABLE}. {OTHER_DATABASE}")
-            for write in writes:
-                write.marker_failed(
-                    error, partial(_insert_elsewhere, self._link.reopener(), identity, write)
-                )
+            for write in writes:  # A failover cannot lose a write that was rolled back.
+                server = None if write.is_awaited else identity
+                retry = partial(insert_elsewhere, self._link.reopener(), server, write)
+                write.marker_failed(error, retry, checks_server=True)
 
     async def _protect_snapshot(self) -> None:
-        if self._is_fresh() and await self.is_fixed():
+        if await self.would_fix_snapshot():
             raise RuntimeError("a query would fix the snapshot of the transaction too early")
 
     def _is_fresh(self) -> bool:
@@ -196,10 +210,11 @@ class Aside:
         return rows
 
 
-async def _insert_elsewhere(reopen: Reopen, identity: str, write: Write) -> None:
+async def insert_elsewhere(reopen: Reopen, identity: str | None, write: Write) -> None:
+    """Commits markers on a new connection, to the server with this `Facts.identity`. None: any."""
     async with reopen() as link:
         state = State(is_mysql=link.dialect.is_mysql, was_used=False)
         aside = Aside(link, state, Catalog(link.dialect, ""))
-        if not identity or (await aside.facts()).identity != identity:
+        if identity == "" or identity not in {None, (await aside.facts()).identity}:
             raise RuntimeError("another server has this address now, and may have lost the data")
         await aside.insert([write])

@@ -6,7 +6,7 @@
 | writes in a transaction | its branch begins | |
 | commits | the marker | |
 | writes and commits | its branch begins | the marker |
-| rolls back | | its branch is closed |
+| rolls back | | its branch is closed; the marker, if a reader may know of it |
 
 A marker that follows its data is always right. So whatever is unclear ends with a marker, as soon
 as the connection is idle.
@@ -16,32 +16,33 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from contextlib import suppress as ignore
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.errors import DeadlineExceeded
-from rendezvous_raft.instrument.evidence import TIMED_OUT
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.instrument.ordered import Snapshot, Source, Write
-from rendezvous_raft.instrument.sql import statements
-from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside
-from rendezvous_raft.instrument.sql.link import Address, Link, Status
+from rendezvous_raft.instrument.sql import notes, statements
+from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside, insert_elsewhere
+from rendezvous_raft.instrument.sql.link import Address, Link, Peer, Status
+from rendezvous_raft.instrument.sql.lookout import Lookout
 from rendezvous_raft.instrument.sql.state import Outcome, State
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
-from rendezvous_raft.instrument.writes import ledger
-from rendezvous_raft.shims.flavors import run_now
-from rendezvous_raft.shims.sql import error_code
-from rendezvous_raft.shims.tracking import is_suppressed
+from rendezvous_raft.markers import BESIDE
+from rendezvous_raft.shims.sql_drivers import error_code
+from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sources import Snapshot
+from rendezvous_raft.tracking.writes import Write, look_back
 
 if TYPE_CHECKING:
     from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 
 READ_ONLY = {"25006", 1290, 1792, 1836}
 """The errors of a server or a transaction that accepts no writes."""
+_WITHOUT_SETTINGS = {Step.CHANGE, Step.BEGIN, Step.COMMIT, Step.ROLLBACK}
 
 
 class Tracked:
@@ -50,6 +51,7 @@ class Tracked:
     def __init__(self, link: Link) -> None:
         self.state = State(is_mysql=link.dialect.is_mysql, was_used=link.was_used())
         self.address: Address = link.address()
+        self.peer = link.peer()
         self.writes: dict[Session, Write] = {}
         """The open transaction, for each request that has written in it."""
         self.due: list[Write] = []
@@ -62,14 +64,34 @@ class Tracked:
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
         """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
 
+    def conclude(self, outcome: Outcome, *, is_marked: bool = False) -> None:
+        """Ends the writes of a transaction that has ended, or notes that their markers are due."""
+        if outcome is Outcome.PENDING or not self.writes:
+            return
+        writes, self.writes = list(self.writes.values()), {}
+        if outcome is Outcome.ROLLED_BACK:
+            self.roll_back(writes)
+        elif outcome is Outcome.COMMITTED and is_marked:
+            for write in writes:
+                write.committed()
+        else:
+            self.due += writes
+
+    def roll_back(self, writes: Sequence[Write]) -> None:
+        """Ends writes without data. A reader that knows of one still needs its marker."""
+        for write in writes:
+            write.rolled_back()
+        self.due += (write for write in writes if write.is_awaited)
+
     def abandon(self) -> None:
         """Notes that the connection is gone, so that the server rolls its transaction back."""
         if self.state.observe(Status.LOST) is Outcome.ROLLED_BACK:
-            for write in self.writes.values():
-                write.rolled_back()
+            self.conclude(Outcome.ROLLED_BACK)
         for write in (*self.writes.values(), *self.due):
             write.in_doubt()
-        self.writes, self.due, self.state.is_locked = {}, [], False
+            if write.is_awaited and (reopen := self.peer.reopen):
+                write.marker_failed(None, partial(insert_elsewhere, reopen, None, write))
+        self.writes, self.due, self.state.is_locked, self.peer = {}, [], False, Peer()
         if self.state.session_isolation:  # it may connect again
             self.state.session_isolation = None
 
@@ -104,11 +126,8 @@ class Call:
         self._is_many, self._is_lazy = is_many, is_lazy
         self._had_autocommit = link.has_autocommit()
         self._is_marked = False
-        self._is_wrapped = False
-        """Whether the read runs in a transaction of ours."""
-        self._pooled: list[tuple[Rule, list[str]]] = []
-        """The markers that looks have found through a pooler, in another transaction."""
         self._aside = Aside(link, self._state, owner.catalog(link.dialect, self.tracked.address))
+        self._lookout = Lookout(owner, link, self._aside)
 
     def __enter__(self) -> None:
         run_now(self.__aenter__())
@@ -132,7 +151,7 @@ class Call:
                 self._link.is_preparing = False
                 if not state.is_open:
                     state.snapshot = Snapshot()
-                    if self._link.status() is Status.OPEN:
+                    if self._link.status() is Status.OPEN or self._lookout.is_wrapped:
                         await self._link.end("ROLLBACK")
                 if self._aside.fatal is None:
                     raise
@@ -148,7 +167,7 @@ class Call:
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         link, tracked, statement = self._link, self.tracked, self._statement
-        if self._is_wrapped:
+        if self._lookout.is_wrapped:
             await link.end("COMMIT")
         writes = list(tracked.writes.values())
         if statement is None:
@@ -171,6 +190,8 @@ class Call:
         elif error is None or isinstance(error, Exception | GeneratorExit):
             await self._settle()  # a cancelled task must not wait for it
         for write in writes if error is None and not tracked.writes else ():
+            if write.is_marked:
+                await self._tidy(write)
             await write.confirm_async()
 
     async def checkpoint(self) -> bool:
@@ -178,7 +199,7 @@ class Call:
         server = self.tracked.address.server
         async with self:
             if self._session is not None and (rules := self._owner.select(server)):
-                write = await self._new_write()
+                write = await self._new_write(rules)
                 write.add(rules)
                 await self._aside.insert_now(write)
                 await write.confirm_async()
@@ -230,7 +251,9 @@ class Call:
         if not (tracked.writes or tracked.due):
             tracked.has_changed = False
         if session not in tracked.writes:
-            tracked.writes[session] = await self._new_write()
+            tracked.writes[session] = await self._new_write(rules)
+            if tracked.peer.reopen is None and (self._state.is_open or not self._had_autocommit):
+                tracked.peer.reopen = self._link.reopener()
         tracked.writes[session].add(rules)
 
     async def _join_writers(self) -> None:
@@ -241,70 +264,24 @@ class Call:
             if rules := [rule for rule in self._owner.active_rules if rule in written]:
                 await self._begin(rules, self._session)
 
-    async def _new_write(self) -> Write:
-        address, facts = self.tracked.address, await self._aside.facts()
-        self._owner.writers[address.server] = address, facts.identity
-        is_async = self._link.is_async
-        return self._owner.begin_write((), address.server, origin=facts.origin, is_async=is_async)
-
-    async def _server_of_read(self) -> str:
-        """Returns the name of the server, which is that of a writer only if it has the writes.
-
-        One address can lead to the primary and to a replica: by the user behind a proxy, or by
-        `target_session_attrs`.
-        """
-        address = self.tracked.address
-        writer, identity = self._owner.writers.get(address.server, (address, ""))
-        if writer == address or (identity and identity == (await self._aside.facts()).identity):
-            return address.server
-        return f"{address.server} (not the server that was written)"
+    async def _new_write(self, rules: Sequence[Rule]) -> Write:
+        assert self._session is not None  # noqa: S101 - only a request writes
+        facts, witness = await self._aside.facts(), await self._lookout.identify()
+        origin = await notes.origin_of_write(self._aside, rules[0])
+        for rule in rules:
+            await look_back(self._session, rule, origin, witness, self._lookout.look)
+        return self._owner.begin_write(
+            (),
+            self.tracked.address.server,
+            origin=origin,
+            is_async=self._link.is_async,
+            witness=witness,
+            ulid=facts.clock.ulid,
+            locator=BESIDE + facts.origin.encode(),  # as released readers expect it
+        )
 
     async def _wait(self, rules: Sequence[Rule], snapshot: Snapshot | None) -> None:
-        source = Source(await self._server_of_read(), self._look, self._aside.origin, snapshot)
-        end_s = time.monotonic() + max(rule.timeout for rule in rules)
-        while True:
-            await self._owner.wait_on(source, rules, is_async=self._link.is_async)
-            if not self._pooled or await self._pin():
-                return
-            if time.monotonic() >= end_s:
-                problem = f"nothing was read: some servers behind {source.server} lack a write"
-                for rule in rules:
-                    rule.gate().without_evidence(DeadlineExceeded(problem, details=TIMED_OUT))
-                return
-            if snapshot is not None:
-                snapshot.taken_s, snapshot.covered = None, {}
-
-    async def _look(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
-        """See `Source.look`."""
-        # The receiver of a message may run in the sender's transaction, as eager tasks do.
-        own = {one for write in self.tracked.writes.values() for _, one in write.markers}
-        if own.issuperset(branch_ids):
-            return list(branch_ids)
-        rows = await self._aside.look(rule, branch_ids)
-        found = [branch_id for branch_id, _ in rows]
-        if rows and not self._state.is_open and self._link.backend() not in {None, int(rows[0][1])}:
-            if self._had_autocommit and self._is_lazy:
-                raise RuntimeError("behind a pooler, this read cannot share their transaction")
-            self._pooled.append((rule, found))
-        return [*found, *own]
-
-    async def _pin(self) -> bool:
-        """Repeats the looks in the transaction of the read. A pooler chooses a server for each."""
-        link, facts = self._link, await self._aside.facts()
-        looks, self._pooled = self._pooled, []
-        is_pinned = False
-        try:
-            await link.begin()
-            for rule, found in looks:
-                if len(await link.run(link.dialect.look(facts.schema(rule), found))) < len(found):
-                    return False
-            is_pinned = True
-            self._is_wrapped = self._had_autocommit
-            self._state.is_open = not self._is_wrapped
-            return True
-        finally:
-            if not is_pinned:
-                await link.end("ROLLBACK")
+        await self._lookout.wait(rules, snapshot, is_lazy=self._is_lazy)
 
     async def _mark_transaction(self) -> None:
         """Inserts the markers before the COMMIT. If that fails, they follow it."""
@@ -330,30 +307,35 @@ class Call:
         tracked, step = self.tracked, statement.only_step
         if Step.DEFINITION in statement.steps:
             self._aside.catalog.forget_names()
+        if step is not Step.QUERY or "set_config" in statement.words:
+            tracked.peer.has_variables |= statement.sets_variable
+            if step not in _WITHOUT_SETTINGS:
+                tracked.peer.settings = None
         if step is Step.PREPARE and outcome is Outcome.COMMITTED and tracked.writes:
             # Any connection may commit it, so no marker can follow it.
             tracked.prepared = statement.subject, list(tracked.writes.values())
             tracked.writes.clear()
-            self._release(tracked.prepared[1], server="")
+            for write in tracked.prepared[1]:
+                write.marker_is_due(is_committed=False)
         elif step in {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}:
-            for write in tracked.prepared[1] if tracked.prepared[0] == statement.subject else ():
-                (write.committed if step is Step.COMMIT_PREPARED else write.rolled_back)()
+            writes = tracked.prepared[1] if tracked.prepared[0] == statement.subject else []
+            for write in writes if step is Step.COMMIT_PREPARED else ():
+                write.committed()
+            tracked.roll_back(writes if step is Step.ROLLBACK_PREPARED else ())
         elif "use" in statement.words and statement.subject:
             tracked.address = tracked.address._replace(database=statement.subject)
+            tracked.peer = Peer(
+                has_variables=tracked.peer.has_variables, reopen=tracked.peer.reopen
+            )
 
     def _conclude(self, outcome: Outcome) -> None:
-        tracked = self.tracked
-        if outcome is Outcome.PENDING or not tracked.writes:
-            return
-        writes, tracked.writes = list(tracked.writes.values()), {}
-        if outcome is Outcome.ROLLED_BACK:
-            for write in writes:
-                write.rolled_back()
-        elif outcome is Outcome.COMMITTED and self._is_marked:
-            for write in writes:
-                write.committed()
-        else:
-            tracked.due += writes
+        self.tracked.conclude(outcome, is_marked=self._is_marked)
+
+    async def _tidy(self, write: Write) -> None:
+        """Lets a write pay for the deletion of old markers, once it is committed."""
+        if not (self._state.is_open or self.tracked.due) and self._aside.is_free():
+            for rule, _ in write.markers:
+                await notes.tidy(self._aside, rule)
 
     async def _settle(self) -> None:
         """Writes the markers that are due, if the connection is idle."""
@@ -365,14 +347,8 @@ class Call:
         if tracked.due and self._aside.is_free() and (not state.is_open or state.is_pristine):
             await self._mark_afterwards()
         unclear = tracked.writes.values() if state.may_have_committed else ()
-        self._release([*tracked.due, *unclear], server=tracked.address.server)
-
-    @staticmethod
-    def _release(writes: Sequence[Write], *, server: str) -> None:
-        """Makes the request's own reads wait for writes, except on a server that has them."""
-        for write in writes:
-            for rule, branch_id in write.markers:
-                ledger.end(branch_id, rule.service, server)
+        for write in (*tracked.due, *unclear):
+            write.marker_is_due(is_committed=True)
 
     async def _mark_afterwards(self) -> None:
         link, tracked = self._link, self.tracked

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.sql.dialects import Dialect, is_plain, literals
 from rendezvous_raft.instrument.sql.statements import Statement, Step
+from rendezvous_raft.tracking.writes import ServerClock
 
 FRESH_S = 60.0
 """How long a change of the schema by another process can go unnoticed."""
@@ -53,6 +54,15 @@ class Facts:
     is_read_only: bool = False
     schemas: tuple[str, ...] = ()
     """Those that have a table of markers."""
+    with_horizon: tuple[str, ...] = ()
+    """Those whose table has `HORIZON_COMMENT`."""
+    is_subscriber: bool = False
+    """Whether it is a logical replica."""
+    clock: ServerClock = field(default_factory=ServerClock)
+
+    def allows_horizon(self, schema: str) -> bool:
+        """Returns whether writers may delete old markers. Empty: in any schema."""
+        return schema in self.with_horizon or (not schema and self.with_horizon == self.schemas)
 
     def schema(self, rule: Rule) -> str:
         """Returns where the markers of a rule are. Empty: in the connection's current schema."""
@@ -81,7 +91,11 @@ class Catalog:
         self.expires_s = time.monotonic() + FRESH_S
         self.known_facts: Facts | None = None
         self._dialect = dialect
-        self._database = database
+        self.database = database
+        self.origins: dict[str, str] = {}
+        """What contexts say of writes, by the schema of the markers."""
+        self.tidy: set[str] = set()
+        """The schemas whose table of markers needs no work until these answers expire."""
         self._names: dict[str, tuple[Sequence[str], str]] = {}
         """For each word, the names of its tables and what it hides. See `Dialect.names`."""
         self._has_tables: dict[tuple[str, ...], bool] = {}
@@ -90,15 +104,23 @@ class Catalog:
         """Returns the facts, for which only the first call asks the server."""
         for query in self._dialect.facts if self.known_facts is None else ():
             if rows := await ask(query):
-                origin, identity, isolation, is_read_only, _ = rows[0]
-                schemas = tuple(row[-1] for row in rows if row[-1])
-                self.known_facts = Facts(origin, identity, isolation, is_read_only == "1", schemas)
+                origin, identity, isolation, is_read_only, now_s, is_subscriber, *_ = rows[0]
+                self.known_facts = Facts(
+                    origin,
+                    identity,
+                    isolation,
+                    is_read_only == "1",
+                    schemas=tuple(row[-1] for row in rows if row[-1]),
+                    with_horizon=tuple(row[-1] for row in rows if row[-2] == "1"),
+                    is_subscriber=is_subscriber == "1",
+                    clock=ServerClock(int(float(now_s) * 1_000)),
+                )
                 break
         return self.known_facts or Facts()
 
     def forget_facts(self) -> None:
         """Makes `facts` ask again."""
-        self.known_facts = None
+        self.known_facts, self.origins = None, {}
 
     def forget_names(self) -> None:
         """Notes that this process has changed the schema."""
@@ -157,10 +179,10 @@ class Catalog:
         if not rule.is_whole and patterns not in known:
             rows = await ask(self._dialect.tables)
             if rows is not None:
-                is_one_database = not (self._dialect.is_mysql and self._database)
+                is_one_database = not (self._dialect.is_mysql and self.database)
                 known[patterns] = any(
                     rule.matches(f"{schema}.{table}")
-                    or (rule.matches(table) and (is_one_database or schema == self._database))
+                    or (rule.matches(table) and (is_one_database or schema == self.database))
                     for schema, table in rows
                 )
         return known.get(patterns, True)

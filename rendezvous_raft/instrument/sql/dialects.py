@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
+from rendezvous_raft.protocol import horizon
 
 is_plain = re.compile(r"[\w$.:/@~=+ -]*", re.ASCII).fullmatch
 """Whether a text needs no escapes, in any encoding, mode or style of parameters."""
@@ -36,8 +37,17 @@ class Dialect:
     is_read_only: str
     backend: str
     """An expression for the id of the connection, as the server knows it."""
+    identify: str
+    """Returns `backend`, and the `Witness.identity` of a primary. It reads no catalog and calls no
+    volatile function, so that a proxy sends it where it sends the application's reads."""
+    settings: str
+    """Returns what makes the same query return other results on another connection."""
     is_complete: str
     """A condition under which a marker proves that the server has everything before it."""
+    oldest_transaction: str
+    """Returns the Unix time at which the oldest writing transaction began, as far as it may."""
+    from_unix_time: str
+    matches: str
     names: str
     """For each table or function among `{names}`: the word, its schema, its name if it is a table,
     and letters for what it hides. `r`: using it reads other tables. `c`: changing it changes other
@@ -54,16 +64,50 @@ class Dialect:
         rows = ", ".join(f"({literals([branch_id])})" for branch_id in branch_ids)
         return f"INSERT INTO {self.table(schema)} (branch_id) VALUES {rows} {self.on_duplicate}"
 
-    def look(self, schema: str, branch_ids: Iterable[str]) -> str:
+    def look(self, schema: str, branch_ids: Iterable[str], *, is_subscriber: bool) -> str:
         """Returns the query for markers, each with the `backend` that has found it."""
-        wanted = f"branch_id IN ({literals(branch_ids)}) AND {self.is_complete}"
+        wanted = f"branch_id IN ({literals(branch_ids)})"
+        if is_subscriber or self.is_mysql:  # Pgpool sends queries of catalogs to the primary
+            wanted += f" AND {self.is_complete}"
         return f"SELECT branch_id, {self.backend} FROM {self.table(schema)} WHERE {wanted}"
+
+    def notes(self, schema: str) -> str:
+        """Returns the query for the notes. See `protocol/horizon.py`."""
+        wanted = f"branch_id > '{horizon.NOTE}' AND branch_id < '{horizon.AFTER_NOTES}'"
+        return f"SELECT branch_id FROM {self.table(schema)} WHERE {wanted}"
+
+    def add_note(self, schema: str, note: str) -> str:
+        """Returns the statement that writes a note. Its date spares it from `monitor clean`."""
+        row = f"(branch_id, written_at) VALUES ({literals([note])}, '2037-12-31')"
+        return f"INSERT INTO {self.table(schema)} {row} {self.on_duplicate}"
+
+    def old_markers(self, schema: str, latest_horizon: str, before_s: int) -> str:
+        """Returns the query for some markers that the horizon covers, or that have expired."""
+        ulid = f"RIGHT(branch_id, {horizon.ULID_LENGTH})"
+        is_covered = (
+            f"branch_id {self.matches} '{horizon.GENERATED_ID}'"
+            f" AND LEFT({ulid}, {horizon.TIME_LENGTH}) <= {literals([latest_horizon])}"
+        )
+        is_expired = f"written_at < {self.from_unix_time}({before_s - MARKER_TTL_S})"
+        return (
+            f"SELECT branch_id FROM {self.table(schema)}"
+            f" WHERE written_at < {self.from_unix_time}({before_s})"
+            f" AND ({is_covered} OR {is_expired})"
+            f" ORDER BY written_at LIMIT {horizon.DELETED_AT_ONCE_MAX}"
+        )
+
+    def delete(self, schema: str, branch_ids: Iterable[str]) -> str:
+        """Returns the statement that deletes rows by their key, and so locks no others."""
+        return f"DELETE FROM {self.table(schema)} WHERE branch_id IN ({literals(branch_ids)})"
 
 
 _RELATIONS = "pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
 _POSTGRES_FACTS = f"""
 SELECT {{origin}}, extract(epoch FROM pg_postmaster_start_time())::text, s.reset_val,
-  pg_is_in_recovery()::int::text, coalesce(n.nspname::text, '')
+  pg_is_in_recovery()::int::text, extract(epoch FROM clock_timestamp())::text,
+  EXISTS (SELECT FROM pg_catalog.pg_subscription_rel)::int::text,
+  coalesce(obj_description(c.oid, 'pg_class') = '{HORIZON_COMMENT}', false)::int::text,
+  coalesce(n.nspname::text, '')
 FROM pg_catalog.pg_settings s LEFT JOIN ({_RELATIONS}) ON c.relname = '{MARKER_TABLE}'
 WHERE s.name = 'default_transaction_isolation'"""
 _POSTGRES_ORIGIN = "(pg_control_system()).system_identifier || '/' || current_database()"
@@ -76,6 +120,21 @@ POSTGRES = Dialect(
     isolation="SHOW transaction_isolation",
     is_read_only="SELECT pg_is_in_recovery()::int::text",
     backend="pg_backend_pid()::text",
+    identify="SELECT pg_backend_pid()::text, CASE current_setting('transaction_read_only')"
+    " WHEN 'on' THEN ''"
+    " ELSE extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database() END",
+    # Under row security, the result depends on the user.
+    settings="SELECT current_database()::text, current_schemas(true)::text,"
+    " current_setting('TimeZone'), CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_policy)"
+    " THEN current_user::text ELSE '' END",
+    oldest_transaction="""
+SELECT coalesce(extract(epoch FROM min(began))::text, '') FROM (
+  SELECT xact_start FROM pg_catalog.pg_stat_activity
+  WHERE backend_xid IS NOT NULL AND datname = current_database()
+  UNION ALL SELECT prepared FROM pg_catalog.pg_prepared_xacts WHERE database = current_database()
+) one (began)""",
+    from_unix_time="to_timestamp",
+    matches="~",
     is_complete="NOT EXISTS (SELECT FROM pg_catalog.pg_subscription_rel WHERE srsubstate <> 'r')",
     names=f"""
 SELECT c.relname::text, n.nspname::text, c.relname::text, CASE
@@ -112,14 +171,24 @@ MYSQL = Dialect(
     facts=(
         f"""
 SELECT '', CONCAT(@@hostname, ':', @@server_id), {_MYSQL_ISOLATION.format("global")},
-  {_MYSQL_READ_ONLY}, COALESCE(t.table_schema, '')
+  {_MYSQL_READ_ONLY}, CONCAT(UNIX_TIMESTAMP()), '0',
+  IF(t.table_comment = '{HORIZON_COMMENT}', '1', '0'), COALESCE(t.table_schema, '')
 FROM (SELECT 1) one LEFT JOIN (
-  SELECT table_schema FROM information_schema.tables WHERE table_name = '{MARKER_TABLE}' LIMIT 100
+  SELECT table_schema, table_comment FROM information_schema.tables
+  WHERE table_name = '{MARKER_TABLE}' LIMIT 100
 ) t ON TRUE""",
     ),
     isolation="SELECT " + _MYSQL_ISOLATION.format("session"),
     is_read_only="SELECT " + _MYSQL_READ_ONLY,
     backend="CONCAT(CONNECTION_ID())",
+    # The upper bits of UUID_SHORT() are the time at which the server started.
+    identify=f"SELECT CONCAT(CONNECTION_ID()), IF({_MYSQL_READ_ONLY} = '1', '',"
+    " CONCAT_WS(':', @@hostname, @@port, @@server_id, UUID_SHORT() >> 24, DATABASE()))",
+    settings="SELECT CONCAT_WS(' ', DATABASE(), @@time_zone, @@sql_mode, @@collation_connection)",
+    oldest_transaction="SELECT COALESCE(CONCAT(UNIX_TIMESTAMP(MIN(trx_started))), '')"
+    " FROM information_schema.innodb_trx WHERE trx_rows_modified > 0",
+    from_unix_time="FROM_UNIXTIME",
+    matches="REGEXP",
     is_complete="TRUE"
     " /*!80026 AND (@@replica_parallel_workers < 2 OR @@replica_preserve_commit_order) */",
     # MySQL hides triggers from most users, and does not enforce what a function declares.

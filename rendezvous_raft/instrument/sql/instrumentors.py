@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
@@ -21,16 +21,20 @@ from rendezvous_raft.instrument.sql.call import Call, Tracked
 from rendezvous_raft.instrument.sql.catalog import Catalog, SqlRule
 from rendezvous_raft.instrument.sql.dialects import Dialect
 from rendezvous_raft.instrument.sql.link import Address, Link
-from rendezvous_raft.shims.sql import of_this_thread
+from rendezvous_raft.shims.sql_drivers import of_this_thread
 
 ADAPTERS = {
     "alembic": "rendezvous_raft.instrument.sql.adapters.alembic",
     "asyncpg": "rendezvous_raft.instrument.sql.adapters.asyncpg",
+    "django.db.backends.utils": "rendezvous_raft.instrument.sql.adapters.django",
     "MySQLdb": "rendezvous_raft.instrument.sql.adapters.mysqldb",
     "psycopg": "rendezvous_raft.instrument.sql.adapters.psycopg",
     "psycopg2": "rendezvous_raft.instrument.sql.adapters.psycopg2",
     "pymysql": "rendezvous_raft.instrument.sql.adapters.pymysql",
+    "sqlalchemy": "rendezvous_raft.instrument.sql.adapters.sqlalchemy",
 }
+MAPPERS = ("django.db.backends.utils", "sqlalchemy")
+"""The libraries that can send a read to the primary. Only `when_late` needs their hooks."""
 CATALOGS_MAX = 1_000
 """Databases whose answers a process remembers."""
 
@@ -47,8 +51,10 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._connections: dict[int, Tracked] = {}
         self._catalogs: dict[Address, Catalog] = {}
         self._additions: list[Callable[[], None]] = []
-        self.writers: dict[str, tuple[Address, str]] = {}
-        """For each `Address.server`, where the last write went, and the `Facts.identity` there."""
+        self.pooled: set[str] = set()
+        """Each `Address.server` that has turned out to be a pooler or a proxy."""
+        self.unfit_until_s: dict[Hashable, float] = {}
+        """See `primary.UNFIT_S`."""
 
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
         """Returns none: the hooks of each library follow its import."""
@@ -58,7 +64,8 @@ class SqlInstrumentor(OrderedInstrumentor):
         """Replaces the functions of all libraries, now or after their import."""
         if not self._additions:
             super().instrument()
-            for library in self.libraries:
+            moves = any(rule.when_late == "primary" for rule in self.rules)
+            for library in (*self.libraries, *(MAPPERS if moves else ())):
                 self._additions.append(partial(self._add, library))
                 after_import(library, self._additions[-1])
         return self
@@ -74,9 +81,9 @@ class SqlInstrumentor(OrderedInstrumentor):
         """See `OrderedInstrumentor.checkpoint`. Takes connections of Django and SQLAlchemy too."""
         connection: Any = of_this_thread(target)
         if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio
-            link = await connection.run_sync(self._link_to)
+            link = await connection.run_sync(self.link_to)
         else:
-            link = self._link_to(connection)
+            link = self.link_to(connection)
         return link is not None and await Call(self, link, None).checkpoint()
 
     def tracked(self, link: Link) -> Tracked:
@@ -85,7 +92,10 @@ class SqlInstrumentor(OrderedInstrumentor):
         if key not in self._connections:
             self._connections.setdefault(key, Tracked(link))
             weakref.finalize(link.connection, self._forget, key, os.getpid())
-        return self._connections[key]
+        tracked = self._connections[key]
+        if self.pooled and not tracked.peer.is_pooled and tracked.address.server in self.pooled:
+            tracked.peer.is_pooled, tracked.peer.witness.is_direct = True, False
+        return tracked
 
     def closed(self, connection: object) -> None:
         """Notes that a connection has ended. The same object may connect again."""
@@ -105,7 +115,18 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     async def wait_on(self, source: Source, rules: Sequence[Rule], *, is_async: bool) -> None:
         """Does what `before_read` does, for both kinds of drivers."""
-        await self._before_read(self._async_client if is_async else self._client, rules, source)
+        await self.reader.wait(rules, source, is_async=is_async)
+
+    def link_to(self, target: Any) -> Link | None:
+        """Returns the link to a connection of a driver, of Django or of SQLAlchemy."""
+        if hasattr(target, "ensure_connection"):  # Django
+            target.ensure_connection()
+            target = target.connection
+        elif hasattr(target, "get_bind"):  # a session of SQLAlchemy
+            target = target.connection()
+        if hasattr(target, "exec_driver_sql"):
+            target = target.connection.driver_connection
+        return link_to(target, self.libraries)
 
     def _add(self, library: str) -> None:
         # A transaction may begin before its request, and end after it.
@@ -117,16 +138,6 @@ class SqlInstrumentor(OrderedInstrumentor):
         tracked = self._connections.pop(key, None)
         if tracked is not None and pid == os.getpid():  # a parent process may still commit
             tracked.abandon()
-
-    def _link_to(self, target: Any) -> Link | None:
-        if hasattr(target, "ensure_connection"):  # Django
-            target.ensure_connection()
-            target = target.connection
-        elif hasattr(target, "get_bind"):  # a session of SQLAlchemy
-            target = target.connection()
-        if hasattr(target, "exec_driver_sql"):
-            target = target.connection.driver_connection
-        return link_to(target, self.libraries)
 
 
 class PostgresInstrumentor(SqlInstrumentor):

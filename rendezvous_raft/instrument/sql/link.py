@@ -5,12 +5,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.dialects import Dialect
-from rendezvous_raft.shims.sql import error_code
+from rendezvous_raft.shims.sql_drivers import error_code
+from rendezvous_raft.tracking.sources import Witness
 
 SAVEPOINT = "SAVEPOINT rendezvous"
 NO_TRANSACTION = {"25P01", 1305}
@@ -53,6 +55,22 @@ class Address(NamedTuple):
 Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
 
 
+@dataclass(slots=True)
+class Peer:
+    """What a connection has said about its other end. It lasts as long as the socket."""
+
+    witness: Witness = field(default_factory=lambda: Witness(is_direct=False))
+    is_pooled: bool = False
+    found_in: object = None
+    """Behind a pooler: the `State.snapshot` of the transaction in which the witness has looked."""
+    settings: Rows | None = None
+    """The answer to `Dialect.settings`."""
+    has_variables: bool = False
+    """See `Statement.sets_variable`."""
+    reopen: Reopen | None = None
+    """For a marker that has to follow the end of the connection."""
+
+
 class Link(ABC):
     """A connection of the application during one call. Without asyncio, it never suspends."""
 
@@ -88,6 +106,10 @@ class Link(ABC):
     @abstractmethod
     def reopener(self) -> Reopen:
         """Returns what opens another connection like this one, also after this one is closed."""
+
+    def peer(self) -> Peer:
+        """Returns the `Peer` of a connection that is new to the hooks."""
+        return Peer()
 
     def isolation(self) -> str:
         """Returns the level with which the driver begins transactions. Empty: the default."""

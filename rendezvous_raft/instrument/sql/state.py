@@ -8,10 +8,10 @@ from __future__ import annotations
 import time
 from enum import Enum, auto
 
-from rendezvous_raft.instrument.ordered import Snapshot
 from rendezvous_raft.instrument.sql.link import Status
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
-from rendezvous_raft.shims.sql import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
+from rendezvous_raft.shims.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
+from rendezvous_raft.tracking.sources import Snapshot
 
 MYSQL_CLIENT_ERRORS = range(2000, 3000)
 MYSQL_UNCLEAR_ERRORS = {0, 1020, 1053, 1180, 1205, 1206, 1317, 1927}

@@ -60,6 +60,8 @@ class Statement:
     """Whether it may change an isolation level."""
     subject: str = ""
     """The database of USE, or the id of a prepared transaction."""
+    sets_variable: bool = False
+    """Whether it may leave something in the connection that only the application knows about."""
 
     @property
     def only_step(self) -> Step | None:
@@ -90,7 +92,8 @@ def describe(text: str, *, is_mysql: bool) -> Statement:
 
 def skim(text: str, *, is_mysql: bool) -> Statement:
     """Returns only what the text does to a transaction, which is quicker than `describe`."""
-    if ";" not in text and "_isolation" not in text and (plain := _PLAIN.match(text)):
+    is_simple = ";" not in text and "_isolation" not in text and "set_config" not in text
+    if is_simple and (plain := _PLAIN.match(text)):
         return _SOME_QUERY if plain[1] else _SOME_CHANGE
     return describe(text, is_mysql=is_mysql)
 
@@ -231,7 +234,8 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     sets = any(part[0] in {"set", "begin", "start"} for part in parts) or "set_config" in words
     sets_isolation = sets and "isolation" in text.lower()
     names = _names(words), _names(calls - _HARMLESS)
-    return Statement(tuple(steps), reads, *names, sets_isolation, subject)
+    sets_variable = (sets or "temporary" in words) and bool(_VARIABLE.search(text))
+    return Statement(tuple(steps), reads, *names, sets_isolation, subject, sets_variable)
 
 
 _SOURCES = _set(
@@ -239,6 +243,11 @@ _SOURCES = _set(
 )
 _SCHEMA = _set("columns create databases fields index indexes keys schemas table tables triggers")
 """What SHOW of MySQL reads from the schema, which a request may have changed."""
+_VARIABLE = re.compile(
+    r"""\bset\s+(?:local\s+|session\s+)?"?\w+"?\.|\btemporary\b"""
+    r"|\bset_config\s*\(\s*+(?!'(?:timezone|search_path)')",
+    re.IGNORECASE,
+)
 _USE = re.compile(r"\buse\b\s*+(`[^`]++`|[\w$]++)(?=\s*+(?:;|$|/\*|--|#))", re.IGNORECASE)
 
 

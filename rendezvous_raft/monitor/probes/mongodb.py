@@ -24,6 +24,7 @@ from rendezvous_raft.markers import (
     MARKER_TABLE,
     MARKER_TTL_S,
     MONGODB_BRANCHES,
+    MONGODB_HORIZON_ALLOWED,
     MONGODB_INDEX,
     MONGODB_WRITTEN_AT,
 )
@@ -36,6 +37,7 @@ from rendezvous_raft.monitor.ports import (
 )
 from rendezvous_raft.monitor.probes.endpoint import SAMPLES, finish_all
 from rendezvous_raft.monitor.probes.intersection import EndpointAnswer, intersect
+from rendezvous_raft.protocol import horizon
 from rendezvous_raft.types import BranchId, Service
 
 BATCH_MAX = 500
@@ -212,6 +214,8 @@ async def create_index(uri: str) -> None:
         if place.has_lists:
             await place.collection.create_index(MONGODB_INDEX, sparse=True)
         await place.markers.create_index(MONGODB_WRITTEN_AT, expireAfterSeconds=MARKER_TTL_S)
+        allowed = {"_id": MONGODB_HORIZON_ALLOWED}
+        await place.markers.replace_one(allowed, allowed, upsert=True)
     except PyMongoError as error:
         raise _fault(place, error) from error
     finally:
@@ -231,6 +235,11 @@ async def _ask(
         for one in (one for one in collections if one.has_lists):
             async for document in one.collection.find(query, fields):
                 found.update(BranchId(entry["id"]) for entry in document[MONGODB_BRANCHES])
+        if old := horizon.may_be_covered(set(branch_ids) - found, time.time_ns() // 1_000_000):
+            # The databases of a member share one order, so the horizon of any of them counts.
+            notes = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
+            latest = horizon.latest([note["_id"] async for note in _markers(collections, notes)])
+            found.update(map(BranchId, horizon.covered(old, latest)))
     except (PyMongoError, ProbeError) as error:
         fault = ProbeError(str(error) if isinstance(error, ProbeError) else f"{member}: {error}")
         return EndpointAnswer(member, time.monotonic() - started, error=fault)

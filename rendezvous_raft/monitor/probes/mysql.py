@@ -16,6 +16,7 @@ from rendezvous_raft.markers import (
     COMPAT_OVERWRITE_WARNING,
     COMPAT_TABLE,
     MARKER_TABLE,
+    MYSQL_SCHEMA,
     Layout,
 )
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
@@ -23,7 +24,6 @@ from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
     DELETED_AT_ONCE_MAX,
     LISTED_AT_ONCE_MAX,
-    MYSQL_SCHEMA,
     SqlProbe,
     SqlServer,
 )
@@ -110,7 +110,9 @@ WHERE table_schema = DATABASE() AND transactions <> 'YES' ORDER BY table_name"""
 
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         """See `SqlServer.find`."""
-        return frozenset(row[0] for row in await self.run(self._find, branch_ids))
+        found = frozenset(row[0] for row in await self.run(self._find, branch_ids))
+        is_ours = self._find == _FIND  # the layouts of the original have no table of markers
+        return found.union(await self.behind_horizon(set(branch_ids) - found if is_ours else ()))
 
     async def accepts_writes(self) -> bool:
         """See `SqlServer.accepts_writes`."""

@@ -10,13 +10,12 @@ from typing import Any
 
 import asyncpg
 
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.markers import MARKER_TABLE, POSTGRES_SCHEMA
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
     DELETED_AT_ONCE_MAX,
     LISTED_AT_ONCE_MAX,
-    POSTGRES_SCHEMA,
     SqlProbe,
     SqlServer,
 )
@@ -107,9 +106,10 @@ ORDER BY relname"""  # noqa: S608 - a constant
 
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         """See `SqlServer.find`."""
-        if rows := await self.run(_FIND, branch_ids):
+        found = frozenset(row[0] for row in await self.run(_FIND, branch_ids))
+        if found := found.union(await self.behind_horizon(set(branch_ids) - found)):
             await self.check_copies()
-        return frozenset(row[0] for row in rows)
+        return found
 
     async def check_copies(self) -> None:
         """A logical subscription applies transactions without the tables that it copies (T13).

@@ -1,7 +1,8 @@
 """Probes Redis for marker keys.
 
 A writer sets the marker of its branch in the same MULTI/EXEC as the data (T1). A replica applies a
-MULTI/EXEC atomically, so a reader that sees the marker also sees the data (V9).
+MULTI/EXEC atomically, so a reader that sees the marker also sees the data (V9). An
+instrumented writer raises a counter after its data instead (`protocol/counters.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ from rendezvous_raft.markers import (
     COMPAT_TTL_WARNING,
     MARKER_PREFIX,
     Layout,
-    marker_key,
     stream_key,
 )
 from rendezvous_raft.monitor.ports import (
@@ -34,6 +34,7 @@ from rendezvous_raft.monitor.ports import (
 )
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
+from rendezvous_raft.protocol import counters
 from rendezvous_raft.types import BranchId, Service
 from rendezvous_raft.urls import redis_error_text
 
@@ -48,6 +49,7 @@ FEED_PAUSE_S = 0.004
 FEED_PAUSE_PER_ENTRY_S = 0.0005
 FEED_PAUSE_MAX_S = 0.020
 """See `feed_pause_s`."""
+_WITHOUT_BRANCH = counters.COUNTER.encode(), counters.NOTE.encode()
 
 
 class RedisProbe:
@@ -156,7 +158,7 @@ class RedisProbe:
             yield [
                 _marker(key[start:], value)
                 for key, value in zip(keys, values, strict=True)
-                if value is not None
+                if value is not None and not key[start:].startswith(_WITHOUT_BRANCH)
             ]
 
     async def close(self) -> None:
@@ -265,11 +267,11 @@ class _Server:
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         try:
             # With several keys, EXISTS returns only how many of them exist, but not which.
-            values = await self.client.mget([marker_key(one, self._prefix) for one in branch_ids])
+            keys = counters.keys_to_read(branch_ids, self._prefix)
+            values = dict(zip(keys, await self.client.mget(keys), strict=True))
         except (RedisError, OSError, TimeoutError) as error:
             raise _fault(self.name, error) from error
-        found = zip(branch_ids, values, strict=True)
-        return frozenset(BranchId(branch_id) for branch_id, value in found if value is not None)
+        return frozenset(map(BranchId, counters.visible(branch_ids, self._prefix, values)))
 
     async def close(self) -> None:
         await self.client.aclose()

@@ -11,8 +11,9 @@ newest rows, which is repeated every few milliseconds on a separate connection.
 from __future__ import annotations
 
 import asyncio
+import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -30,6 +31,7 @@ from rendezvous_raft.monitor.ports import (
 )
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
+from rendezvous_raft.protocol import horizon
 from rendezvous_raft.types import BranchId, Service
 
 ANSWER_TIMEOUT_S = 2.0
@@ -46,6 +48,10 @@ FEED_PAUSE_MAX_S = 0.100
 FEED_PAUSE_SHARE = 0.02
 """Pauses between two queries for new rows, as a share of the time since the last new row. A pause
 is also at least as long as the query before it."""
+_NOTES = (
+    f"SELECT branch_id FROM {MARKER_TABLE}"  # noqa: S608 - constants
+    f" WHERE branch_id > '{horizon.NOTE}' AND branch_id < '{horizon.AFTER_NOTES}'"
+)
 
 
 class SqlServer(ABC):
@@ -96,7 +102,7 @@ class SqlServer(ABC):
 
     @abstractmethod
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
-        """Returns the branches that have a row. Raises the errors of `run`."""
+        """Returns the branches that have a row, or are `behind_horizon`. Raises as `run` does."""
 
     @abstractmethod
     async def accepts_writes(self) -> bool:
@@ -109,6 +115,13 @@ class SqlServer(ABC):
     @abstractmethod
     async def close(self) -> None:
         """Closes the connection. Can be called twice."""
+
+    async def behind_horizon(self, missing: Iterable[str]) -> list[BranchId]:
+        """Returns those of the branches without a row that the horizon proves."""
+        if not (old := horizon.may_be_covered(missing, time.time_ns() // 1_000_000)):
+            return []
+        notes = [note for (note,) in await self.run(_NOTES)]
+        return [BranchId(one) for one in horizon.covered(old, horizon.latest(notes))]
 
     async def identify(self) -> str:
         """Returns a text that differs between servers. Raises the errors of `run`."""
@@ -226,7 +239,11 @@ class SqlProbe:
         """Reads the table of the first server. See `ListingProbe`."""
         server, last = (await self._endpoints[0].servers())[0], ""
         while rows := await server.run(server.list_some, last):
-            yield [Marker(BranchId(branch_id), float(at) if at else None) for branch_id, at in rows]
+            yield [
+                Marker(BranchId(branch_id), float(at) if at else None)
+                for branch_id, at in rows
+                if not branch_id.startswith(horizon.NOTE)
+            ]
             last = rows[-1][0]
 
     async def close(self) -> None:
@@ -360,20 +377,3 @@ def _parse(url: str, schemes: tuple[str, ...], default_port: int) -> str:
         return f"{parts.hostname}:{parts.port or default_port}"
     except ValueError as error:
         raise ProbeMisconfigured(f"not the URL of a server: {error}") from error
-
-
-POSTGRES_SCHEMA = (
-    f"""CREATE TABLE IF NOT EXISTS {MARKER_TABLE} (
-  branch_id text COLLATE "C" PRIMARY KEY,
-  written_at timestamptz NOT NULL DEFAULT clock_timestamp()
-)""",
-    f"""CREATE INDEX IF NOT EXISTS {MARKER_TABLE}_written_at
-  ON {MARKER_TABLE} (written_at)""",
-)
-MYSQL_SCHEMA = (
-    f"""CREATE TABLE IF NOT EXISTS {MARKER_TABLE} (
-  branch_id varchar(128) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
-  written_at timestamp(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6),
-  KEY (written_at)
-) ENGINE=InnoDB""",
-)

@@ -104,7 +104,8 @@ class Servers:
             return cursor.description and list(cursor.fetchall())
 
     def markers(self, region="eu"):
-        return {row[0] for row in self.sql("SELECT * FROM rendezvous_branches", region=region)}
+        rows = self.sql("SELECT * FROM rendezvous_branches", region=region)
+        return {row[0] for row in rows if not row[0].startswith("=")}
 
     def replicate(self):
         async def turn(switch):

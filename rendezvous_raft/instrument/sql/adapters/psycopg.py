@@ -32,7 +32,7 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
 )
 from rendezvous_raft.instrument.sql.statements import Statement
-from rendezvous_raft.shims.flavors import resolved
+from rendezvous_raft.tracking.flavors import resolved
 
 
 class PsycopgLink(Link):

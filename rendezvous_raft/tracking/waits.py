@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from rendezvous_raft.client import AsyncClient, Client, evidence
-from rendezvous_raft.client._calls import check_policy
+from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
-from rendezvous_raft.client.results import WaitResult
+from rendezvous_raft.client.checks import check_policy
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import (
     InvalidArgument,
@@ -22,6 +22,10 @@ from rendezvous_raft.errors import (
     RequestNotFound,
     VisibilityUnknown,
 )
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
+    from rendezvous_raft.client.results import WaitResult
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ them. Only for a subclass of a client, and with green threads, each needs a thre
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import threading
@@ -29,7 +30,8 @@ from rendezvous_raft.client._background_client import background_client, gatheri
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.errors import LimitExceeded, Overloaded, RendezvousError, UnknownName
-from rendezvous_raft.shims.flavors import resolved, run_now
+from rendezvous_raft.markers import WITHDRAWN
+from rendezvous_raft.tracking.flavors import resolved, run_now
 
 REGISTRATION_S = 60.0
 """How long a worker tries to register a branch."""
@@ -41,9 +43,11 @@ QUEUED_MAX = 100_000
 """Branches of one client that wait for a worker."""
 BATCH_MAX = 128
 """Branches in one call. It stays within the limits of a call if each has the most regions."""
-WITHDRAWN = b"withdrawn:"
-"""What the locator of a notice begins with. The id of a branch without a write follows."""
 
+WRITTEN = (
+    "The datastore has executed the write, but its branch is not registered. Readers without the"
+    " context of this request may miss the data."
+)
 NOT_REGISTERED = "The branch %s was not registered, so its readers may wait until they time out: %s"
 NOT_CLOSED = "Waits for the branch %s block until it expires, although its write failed: %s"
 
@@ -97,9 +101,30 @@ class Registration(background.Ending):
         self._session.withdraw([self.branch_id])
         self.future().add_done_callback(self._queue_close)
 
+    def give_up(self, error: BaseException) -> None:
+        """Ends the registration without success."""
+        self._session.note_unregistered(self.branch_id)
+        self.end(error)
+
     def _queue_close(self, done: Future[None]) -> None:
         if done.exception() is None:
             _submit(self._client, self._session, self)
+
+
+def confirm(registration: Registration) -> None:
+    """Blocks until the branch of an executed write is registered, or raises why it is not."""
+    try:
+        registration.future().result()
+    except RendezvousError as error:
+        error.add_note(WRITTEN)
+        raise
+
+
+async def confirm_async(registration: Registration) -> None:
+    """See `confirm`."""
+    with suppress(RendezvousError):
+        await asyncio.wrap_future(registration.future())
+    confirm(registration)
 
 
 @dataclass(slots=True)
@@ -271,4 +296,4 @@ def _fail(batch: Sequence[Registration], error: BaseException) -> None:
         _log.error(NOT_REGISTERED, name, error)
     for branch in batch:
         if not branch.is_over:
-            branch.end(error)
+            branch.give_up(error)

@@ -1,0 +1,135 @@
+"""The markers that a context names, and their text form.
+
+They are further fields of format 1, which released SDKs ignore:
+
+| field | contents |
+|---|---|
+| `m` | the markers of the request: `origin!id!id,origin!id`. It may be empty |
+| `u` | how the ids of the request's other writes begin, which only a cluster knows |
+| `e` | markers of a browser's earlier requests, in the form of `m` |
+| `x` | markers that those in `m` have replaced, so that a caller can drop them |
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from urllib.parse import quote, unquote
+
+from rendezvous_raft.limits import ID_ALPHABET, ID_BYTES_MAX
+
+ANY_SERVICE = "*"
+"""In `Lineage.unnamed`: writes of which not even the service is known."""
+CUT_OFF = "+"
+"""In `Lineage.unnamed`: markers for which the text had no room."""
+UNREPORTED = "?"
+"""In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
+
+Marker = tuple[str, str]
+"""The id of a branch, and the origin of the data. Each datastore has its own form of origins."""
+
+_is_id = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """The writes that a reader can look for on its own connection."""
+
+    markers: tuple[Marker, ...] = ()
+    """For each service and primary, the latest committed marker and those of open transactions."""
+    unnamed: tuple[str, ...] = ()
+    """`<service>-` of each service with writes that the markers do not cover."""
+    earlier: tuple[Marker, ...] = ()
+    """A read waits for these only briefly, and never fails because of them."""
+    replaced: tuple[str, ...] = ()
+
+    def encode(self, room: int) -> str:
+        """Returns the fields, each after a `;`, in at most so many characters.
+
+        The oldest markers give way, and the text then says that it is not complete.
+        """
+        lineage = self
+        while len(text := lineage._text()) > room:
+            if lineage.replaced:
+                lineage = replace(lineage, replaced=())
+            elif lineage.earlier:
+                lineage = replace(lineage, earlier=lineage.earlier[1:])
+            elif lineage.markers:
+                kept = min(len(lineage.markers) - 1, len(lineage.markers) * room // len(text))
+                unnamed = tuple(dict.fromkeys((*lineage.unnamed, CUT_OFF)))
+                lineage = Lineage(lineage.markers[len(lineage.markers) - kept :], unnamed)
+            else:
+                return f";m=;u={ANY_SERVICE}" if room >= len(";m=;u=*") else ""
+        return text
+
+    @classmethod
+    def decode(cls, text: str) -> Lineage | None:
+        """Reads the result of `encode`. See `from_fields`."""
+        return cls.from_fields(dict(pair.partition("=")[::2] for pair in text.split(";")))
+
+    @classmethod
+    def from_fields(cls, fields: Mapping[str, str]) -> Lineage | None:
+        """Reads the fields of a context. Returns None if its sender knows no markers."""
+        if "m" not in fields:
+            return None
+        try:
+            return cls(
+                _markers(fields["m"]),
+                _ids(fields.get("u", ""), ANY_SERVICE, CUT_OFF, UNREPORTED),
+                _markers(fields.get("e", "")),
+                _ids(fields.get("x", "")),
+            )
+        except ValueError:
+            return cls(unnamed=(ANY_SERVICE,))
+
+    @classmethod
+    def union(cls, lineages: Iterable[Lineage]) -> Lineage:
+        """Returns a lineage with the writes of all."""
+        lineages = tuple(lineages)
+        return cls(
+            tuple(dict.fromkeys(marker for one in lineages for marker in one.markers)),
+            tuple(dict.fromkeys(prefix for one in lineages for prefix in one.unnamed)),
+            tuple(dict.fromkeys(marker for one in lineages for marker in one.earlier)),
+        )
+
+    def _text(self) -> str:
+        text = f";m={_list(self.markers)}"
+        if self.unnamed:
+            text += ";u=" + ",".join(self.unnamed)
+        if self.earlier:
+            text += f";e={_list(self.earlier)}"
+        if self.replaced:
+            text += ";x=" + ",".join(self.replaced)
+        return text
+
+
+def _list(markers: Iterable[Marker]) -> str:
+    by_origin: dict[str, str] = {}
+    for branch_id, origin in markers:
+        by_origin[origin] = f"{by_origin.get(origin) or _quoted(origin)}!{branch_id}"
+    return ",".join(by_origin.values())
+
+
+@lru_cache(maxsize=256)
+def _quoted(origin: str) -> str:
+    return quote(origin, safe="/:@")
+
+
+def _markers(text: str) -> tuple[Marker, ...]:
+    markers: list[Marker] = []
+    for group in text.split(",") if text else ():
+        origin, *branch_ids = group.split("!")
+        if not (branch_ids and all(map(_is_id, branch_ids))):
+            raise ValueError("not a list of markers")
+        origin = unquote(origin, errors="strict")
+        markers += [(one, origin) for one in branch_ids]
+    return tuple(markers)
+
+
+def _ids(text: str, *others: str) -> tuple[str, ...]:
+    found = tuple(text.split(",")) if text else ()
+    if not all(one in others or _is_id(one) for one in found):
+        raise ValueError("not a list of ids")
+    return found

@@ -1,0 +1,229 @@
+"""Writes and finds the markers of instrumented calls in Redis.
+
+`protocol/counters.py` has the format. A counter belongs to this process and to one history of the
+primary, and serves one write at a time. It is not tied to a connection, so an application that
+connects for each request needs no more counters than one with a pool.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import redis
+
+from rendezvous_raft.instrument.redis_commands import Command, text
+from rendezvous_raft.instrument.redis_connection import Guest
+from rendezvous_raft.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
+from rendezvous_raft.protocol import counters, horizon
+from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.writes import ServerClock
+
+NOTES_S = 60.0
+"""How often a process reads the notes of a primary, and deletes old counters."""
+COUNTER_MS = 600_000
+"""How long a counter is used. After that, any writer may delete it behind the horizon."""
+SEQUENCE_BITS = 10
+STREAM_ENTRIES_MAX = 1_000
+"""Length of the stream for monitors, roughly. They also find the markers that it has dropped."""
+HISTORIES_MAX = 1_000
+"""Primaries that a process remembers."""
+
+
+class Place(NamedTuple):
+    """Where a rule has its markers."""
+
+    prefix: str
+    database: int | None
+    ttl_s: int
+
+    @classmethod
+    def of(cls, rule: Any) -> Place:
+        """Returns the place of a `RedisRule`, or the default for another rule."""
+        return cls(
+            getattr(rule, "prefix", MARKER_PREFIX),
+            getattr(rule, "marker_database", None),
+            int(getattr(rule, "marker_ttl", MARKER_TTL_S)),
+        )
+
+
+class Role(NamedTuple):
+    """What a server has said about its replication."""
+
+    histories: tuple[str, ...] = ()
+    """Its replication id, and the one before a failover. Empty: the server does not say."""
+    is_replica: bool = False
+    is_cut_off: bool = False
+    """Whether it is a replica without a link, whose primary may have begun another history."""
+
+    @classmethod
+    async def ask(cls, guest: Guest) -> Role:
+        """Asks the server."""
+        try:
+            facts = text(await guest.ask(("INFO", "replication")))
+        except redis.RedisError:
+            facts = ""
+        histories = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
+        return cls(tuple(histories), "role:slave" in facts, "master_link_status:down" in facts)
+
+
+@dataclass(slots=True)
+class Counter:
+    """A counter that a write has taken."""
+
+    began_ms: int
+    name: str = field(default_factory=lambda: _random_digits(counters.NAME_LENGTH))
+    value: int = 0
+    listed_in: set[Place] = field(default_factory=set)
+
+    def advance(self, now_ms: int) -> str:
+        """Returns the end of the id of the next write."""
+        self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
+        return horizon.as_digits(self.value, counters.VALUE_LENGTH) + self.name
+
+    def commands(self, branch_id: str, place: Place) -> list[Command]:
+        """Returns the command that proves a write, and then one that may fail."""
+        key, value = counters.counter_of(branch_id, place.prefix)
+        commands: list[Command] = [("SET", key, value, "EX", place.ttl_s)]
+        if place not in self.listed_in:
+            commands.append(("ZADD", place.prefix + counters.REGISTRY, self.began_ms, self.name))
+        return commands
+
+
+class History:
+    """What this process knows about a primary, until its replication id changes."""
+
+    def __init__(self) -> None:
+        self.clock = ServerClock()
+        self._idle: list[Counter] = []
+        self._notes: dict[Place, tuple[str, float]] = {}
+        """The origin of writes, and when to ask again."""
+
+    @classmethod
+    def of(cls, identity: str) -> History:
+        """Returns the history of a `Witness.identity`."""
+        if identity not in _histories and len(_histories) >= HISTORIES_MAX:
+            _histories.clear()
+        return _histories.get(identity) or _histories.setdefault(identity, cls())
+
+    def take(self) -> Counter:
+        """Returns a counter that no write uses."""
+        now_ms = self.clock.now_ms()
+        try:
+            while not 0 <= now_ms - (counter := self._idle.pop()).began_ms < COUNTER_MS:
+                pass
+        except IndexError:
+            return Counter(now_ms)
+        return counter
+
+    def give_back(self, counter: Counter) -> None:
+        """Frees a counter whose new value the server has acknowledged. No other one is reused."""
+        self._idle.append(counter)
+
+    def forget_notes(self) -> None:
+        """Notes that the server has deleted all keys."""
+        self._notes = {}
+
+    async def origin(self, guest: Guest, place: Place, role: Role) -> str:
+        """Returns what a context says of a write. Once a minute, this also tidies the server."""
+        origin, due_s = self._notes.get(place, ("", 0.0))
+        if time.monotonic() >= due_s:
+            # Concurrent writes do not ask too.
+            origin = origin or _origin(guest, place, role, None).text
+            self._notes[place] = origin, time.monotonic() + NOTES_S
+            try:
+                stored, is_tidy = await self._read_and_tidy(guest, place, role)
+            except redis.RedisError:  # The write itself reports a broken connection.
+                stored, is_tidy = None, True
+            origin = _origin(guest, place, role, stored).text
+            self._notes[place] = origin, time.monotonic() + NOTES_S * is_tidy
+        return origin
+
+    async def _read_and_tidy(self, guest: Guest, place: Place, role: Role) -> tuple[Any, bool]:
+        """Returns the id of the data, and whether no old counter is left."""
+        origin_key, horizon_key = place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON
+        registry = place.prefix + counters.REGISTRY
+        first = [("SET", origin_key, _random_digits(10), "NX"), ("MGET", origin_key, horizon_key)]
+        # Proxies that know no INFO may hang up on TIME too.
+        _, notes, *now = await _ask(guest, place, [*first, *[("TIME",)] * bool(role.histories)])
+        if isinstance(notes, Exception):
+            return None, True
+        if not now or isinstance(now[0], Exception):  # A wrong clock must not raise the horizon.
+            return notes[0], True
+        self.clock = ServerClock(now_ms := int(now[0][0]) * 1_000)
+        limit_ms = now_ms - horizon.AGE_MS
+        # The margin allows for another writer that stores a slightly lower horizon afterwards.
+        old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS
+        raised, names = await _ask(
+            guest,
+            place,
+            [
+                ("SET", horizon_key, max(horizon.as_digits(limit_ms), text(notes[1] or ""))),
+                ("ZRANGEBYSCORE", registry, 0, old_ms, "LIMIT", 0, horizon.DELETED_AT_ONCE_MAX),
+            ],
+        )
+        if isinstance(raised, Exception) or isinstance(names, Exception) or not names:
+            return notes[0], True
+        keys = [place.prefix + counters.COUNTER + text(one) for one in names]
+        answers = await _ask(guest, place, [("DEL", *keys), ("ZREM", registry, *map(text, names))])
+        has_failed = any(isinstance(one, Exception) for one in answers)
+        return notes[0], has_failed or len(names) < horizon.DELETED_AT_ONCE_MAX
+
+
+_histories: dict[str, History] = {}
+os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
+
+
+def lone_marker(branch_id: str, place: Place) -> Command:
+    """Returns the command for a marker that proves no other write, in whichever history."""
+    return "SET", marker_key(branch_id, place.prefix), time.time_ns() // 10**6, "EX", place.ttl_s
+
+
+def announcement(branch_id: str, service: str, place: Place) -> Command:
+    """Returns the command that lets monitors learn of a marker at once."""
+    stream = stream_key(service, place.prefix)
+    return "XADD", stream, "MAXLEN", "~", STREAM_ENTRIES_MAX, "*", "branch", branch_id
+
+
+async def look(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> list[str]:
+    """See `Source.look`."""
+    place = Place.of(rule)
+    keys = counters.keys_to_read(branch_ids, place.prefix)
+    values = await guest.ask(guest.addressed(("MGET", *keys), place.database))
+    return counters.visible(branch_ids, place.prefix, dict(zip(keys, values, strict=True)))
+
+
+async def describe(guest: Guest, rule: Any, role: Role) -> Origin:
+    """Returns the data that the server of a connection holds."""
+    place = Place.of(rule)
+    command = guest.addressed(("MGET", place.prefix + counters.ORIGIN), place.database)
+    return _origin(guest, place, role, (await guest.ask(command))[0])
+
+
+def is_late(origin: Origin, missing: Mapping[str, str]) -> bool:
+    """Returns whether an earlier description says that all of these markers are on their way."""
+    return list(origin.explain(missing, "").values()) == [Absence.LATE] * len(missing)
+
+
+def _origin(guest: Guest, place: Place, role: Role, stored: bytes | None) -> Origin:
+    return Origin(
+        kind="r",
+        servers=role.histories,
+        database=str(guest.database if place.database is None else place.database),
+        ids=[text(stored)] if stored else [],
+        is_copy=role.is_cut_off,
+    )
+
+
+async def _ask(guest: Guest, place: Place, commands: Sequence[Command]) -> list[Any]:
+    await guest.send([guest.addressed(one, place.database) for one in commands])
+    return await guest.receive(len(commands))
+
+
+def _random_digits(length: int) -> str:
+    return horizon.as_digits(int.from_bytes(os.urandom(length)), length)

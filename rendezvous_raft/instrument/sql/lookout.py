@@ -1,0 +1,182 @@
+"""Finds the evidence for a read on one SQL connection, for `tracking/reads.py`.
+
+A pooler or a proxy can send the statements of one connection to several servers. It shows itself by
+the id of the backend, which then differs from the one in the handshake. Behind it, a look counts
+only within the transaction of the read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress as ignore
+from typing import TYPE_CHECKING, Any
+
+from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.sql import notes
+from rendezvous_raft.instrument.sql.aside import Aside
+from rendezvous_raft.instrument.sql.link import Link, Status
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking.sources import Absence, Snapshot, Source, Witness
+from rendezvous_raft.tracking.writes import ledger
+
+if TYPE_CHECKING:
+    from rendezvous_raft.instrument.sql.call import Tracked
+    from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
+
+
+class Lookout:
+    """Our looks during one call of the application.
+
+    Args:
+        owner: The instrumentor.
+        link: The connection.
+        aside: Runs our statements on it.
+    """
+
+    def __init__(self, owner: SqlInstrumentor, link: Link, aside: Aside) -> None:
+        self.is_wrapped = False
+        """Whether the read runs in a transaction of ours, which the caller has to end."""
+        self._owner, self._link, self._aside = owner, link, aside
+        self._tracked: Tracked = owner.tracked(link)
+        self._is_lazy = self._was_refused = False
+
+    @classmethod
+    def on(cls, owner: SqlInstrumentor, link: Link) -> Lookout:
+        """Returns the lookout of a connection that is not within a call."""
+        tracked = owner.tracked(link)
+        tracked.conclude(tracked.state.observe(link.status()))
+        catalog = owner.catalog(link.dialect, tracked.address)
+        return cls(owner, link, Aside(link, tracked.state, catalog))
+
+    async def wait(
+        self, rules: Sequence[Rule], snapshot: Snapshot | None, *, is_lazy: bool
+    ) -> None:
+        """Returns when the server of the connection has the writes of the request.
+
+        Args:
+            rules: The rules for the data of the read.
+            snapshot: That of the transaction, if it keeps the one of its first read.
+            is_lazy: Whether the read outlasts its call, or may write.
+
+        Raises:
+            RendezvousError: Do not read.
+        """
+        reader, is_async = self._owner.reader, self._link.is_async
+        self._is_lazy = is_lazy
+        if reader.is_standalone and await self._aside.would_fix_snapshot():
+            await self._wait_apart(rules)
+        await reader.wait(rules, self.source(snapshot, hold=self._hold), is_async=is_async)
+
+    def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
+        """Returns the connection as `tracking` needs it. `functions` are further fields."""
+        peer, state = self._tracked.peer, self._tracked.state
+        if peer.is_pooled and state.is_open and peer.found_in is not state.snapshot:
+            peer.witness.found.clear()
+            peer.found_in = state.snapshot
+        server, origin = self._tracked.address.server, self._aside.origin
+        return Source(server, self.look, origin, snapshot, peer.witness, self._explain, **functions)
+
+    async def look(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
+        """See `Source.look`."""
+        own = self._own_markers()
+        if own.issuperset(branch_ids):
+            return list(branch_ids)
+        try:
+            rows = await self._aside.look(rule, branch_ids)
+        except RuntimeError:
+            self._was_refused = True
+            raise
+        except Exception:
+            await self._identify_writer(branch_ids)  # the table may be missing
+            raise
+        if rows:
+            self._note_backend(rows[0][1])
+        return [*(branch_id for branch_id, _ in rows), *own]
+
+    async def identify(self) -> Witness:
+        """Returns the witness of the connection, which knows its server if that is a primary."""
+        peer = self._tracked.peer
+        if not peer.witness.identity or peer.is_pooled:  # a pooler outlasts a failover
+            peer.witness.identity = ""
+            if rows := await self._aside.ask(self._link.dialect.identify):
+                peer.witness.identity = rows[0][1]
+                self._note_backend(rows[0][0])
+        return peer.witness
+
+    async def settings(self) -> object:
+        """Returns what the results of the connection depend on. None: it has state that we miss."""
+        peer = self._tracked.peer
+        if peer.has_variables:
+            return None
+        settings = peer.settings or await self._aside.ask(self._link.dialect.settings)
+        peer.settings = None if self._tracked.state.is_open else settings  # as after SET LOCAL
+        return settings
+
+    async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+        await self._identify_writer(list(missing))
+        return await notes.explain(self._aside, rule, missing)
+
+    async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
+        """Finds out whether this is the server that has committed a write without its marker."""
+        if any(ledger.lacks_marker(one, ledger.server_of(one)) for one in branch_ids):
+            await self.identify()
+
+    def _own_markers(self) -> set[str]:
+        # The receiver of a message may run in the sender's transaction, as eager tasks do.
+        return {one for write in self._tracked.writes.values() for _, one in write.markers}
+
+    def _note_backend(self, backend: str) -> None:
+        peer, address = self._tracked.peer, self._tracked.address
+        if self._link.backend() not in {None, int(backend)}:
+            self._owner.pooled.add(address.server)
+        if address.server in self._owner.pooled:
+            if not peer.is_pooled:
+                peer.found_in = self._tracked.state.snapshot
+            peer.is_pooled, peer.witness.is_direct = True, False
+        elif not self._tracked.state.is_open:  # a proxy sends whole transactions to the primary
+            peer.witness.is_direct = True
+
+    async def _hold(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
+        """See `Source.hold`. Repeats the look in the transaction of the read."""
+        link, peer, state = self._link, self._tracked.peer, self._tracked.state
+        if not peer.is_pooled or state.is_open or self.is_wrapped:
+            return True
+        has_autocommit = link.has_autocommit()
+        if (has_autocommit and self._is_lazy) or not self._aside.is_free():
+            raise RuntimeError("behind a pooler, this read cannot share the transaction of a look")
+        facts, is_held = await self._aside.facts(), False
+        schema, identity = facts.schema(rule), peer.witness.identity
+        missing = {one for one in branch_ids if not ledger.lacks_marker(one, identity)}
+        try:
+            await link.begin()
+            if missing:
+                query = link.dialect.look(schema, missing, is_subscriber=facts.is_subscriber)
+                missing -= {row[0] for row in await link.run(query)}
+            if missing:
+                stored = [row[0] for row in await link.run(link.dialect.notes(schema))]
+                missing -= set(horizon.covered(missing, horizon.latest(stored)))
+            is_held = not missing
+        finally:
+            if not is_held:
+                await link.end("ROLLBACK")
+        if is_held:
+            self.is_wrapped, state.is_open = has_autocommit, not has_autocommit
+            peer.witness.found.intersection_update(branch_ids)
+            peer.found_in = state.snapshot
+        return is_held
+
+    async def _wait_apart(self, rules: Sequence[Rule]) -> None:
+        """Waits on another connection, for a transaction whose first look fixes its snapshot.
+
+        That connection may reach another server. So the look in the transaction still decides.
+        """
+        reader, is_async = self._owner.reader, self._link.is_async
+        await reader.wait(rules, self.source(None), is_async=is_async, decides=False)
+        if self._was_refused and self._link.status() is not Status.LOST:
+            with ignore(
+                Exception
+            ):  # tidy: allow swallowing: the look in the transaction reports it
+                async with self._link.reopener()() as other:
+                    source = Lookout.on(self._owner, other).source(None)
+                    await reader.wait(rules, source, is_async=is_async, decides=False)
+            self._tracked.state.note_snapshot()

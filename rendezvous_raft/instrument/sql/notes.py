@@ -1,0 +1,101 @@
+"""Reads and writes the notes in a table of markers, and deletes the markers behind the horizon.
+
+`protocol/horizon.py` has the format. A writer tidies on its own connection, right after a commit,
+and by one small step. So the work grows with the writes, and needs no thread, job or monitor.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+
+from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.sql.aside import Aside
+from rendezvous_raft.instrument.sql.dialects import is_plain
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking.sources import Absence
+from rendezvous_raft.tracking.writes import CLOCK_ERROR_MS_MAX
+
+NOT_TIDY = (
+    "Old markers in %s are not deleted, so their table grows. The application needs the privileges"
+    " SELECT, INSERT and DELETE on it: %s"
+)
+
+_log = logging.getLogger(__name__)
+
+
+async def origin_of_write(aside: Aside, rule: Rule) -> str:
+    """Returns the origin that a context gives a write. The server is asked once a minute."""
+    catalog, schema = aside.catalog, (await aside.facts()).schema(rule)
+    if schema not in catalog.origins:
+        rows = await aside.ask(aside.dialect.notes(schema))
+        catalog.origins[schema] = (
+            await _origin(aside, schema, [row[0] for row in rows or ()])
+        ).text
+    return catalog.origins[schema]
+
+
+async def explain(aside: Aside, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
+    """See `Source.explain`. Reads the notes in the snapshot of the look, or in a later one."""
+    schema = (await aside.facts()).schema(rule)
+    notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
+    return (await _origin(aside, schema, notes)).explain(missing, horizon.latest(notes))
+
+
+async def tidy(aside: Aside, rule: Rule) -> None:
+    """Does the next step for the table of a rule. The connection has no transaction."""
+    catalog, facts = aside.catalog, aside.catalog.known_facts
+    if facts is None or (schema := facts.schema(rule)) in catalog.tidy:
+        return
+    catalog.tidy.add(schema)
+    try:
+        notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
+        if not horizon.origin_ids(notes):
+            await aside.change(aside.dialect.add_note(schema, horizon.ORIGIN + facts.clock.ulid()))
+            catalog.origins.pop(schema, None)
+        if facts.allows_horizon(schema) and await _delete_some(aside, schema, notes):
+            catalog.tidy.discard(schema)
+    except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+        _warn_once(aside.dialect.table(schema), str(error))
+
+
+async def _delete_some(aside: Aside, schema: str, notes: Sequence[str]) -> bool:
+    """Raises the horizon if that is due, and deletes markers. Returns whether more may be left."""
+    dialect, now_ms = aside.dialect, (await aside.facts()).clock.now_ms()
+    latest = horizon.latest(notes)
+    if horizon.is_due(latest, now_ms):
+        # First, so that a user who may not delete adds no notes.
+        await aside.change(dialect.delete(schema, [horizon.NOTE, *horizon.superseded(notes)]))
+        limit_ms = now_ms - horizon.AGE_MS
+        for (began_s,) in await aside.ask(dialect.oldest_transaction) or ():
+            if began_s:  # The horizon must not cover a marker that is yet to be committed.
+                limit_ms = min(limit_ms, int(float(began_s) * 1_000) - 2 * CLOCK_ERROR_MS_MAX)
+        if (raised := horizon.as_digits(limit_ms)) > latest:
+            await aside.change(dialect.add_note(schema, horizon.HORIZON + raised))
+            latest = raised
+    rows = await aside.query(
+        dialect.old_markers(schema, latest, (now_ms - horizon.AGE_MS) // 1_000)
+    )
+    if old := [branch_id for (branch_id,) in rows if is_plain(branch_id)]:
+        await aside.change(dialect.delete(schema, old))
+    return bool(old) and len(rows) == horizon.DELETED_AT_ONCE_MAX
+
+
+async def _origin(aside: Aside, schema: str, notes: Sequence[str]) -> Origin:
+    facts, is_mysql = await aside.facts(), aside.dialect.is_mysql
+    server, _, database = facts.origin.partition("/")
+    return Origin(
+        kind="m" if is_mysql else "p",
+        servers=[server],
+        database=(schema if is_mysql else database) or aside.catalog.database,
+        ids=horizon.origin_ids(notes),
+        # Without facts, a different name of the database may be the alias of a pooler.
+        is_copy=facts.is_subscriber or not (is_mysql or server),
+    )
+
+
+@lru_cache(maxsize=100)
+def _warn_once(table: str, error: str) -> None:
+    _log.warning(NOT_TIDY, table, error)

@@ -1,0 +1,1 @@
+"""Formats that applications, monitors and commands share. Nothing here does I/O."""

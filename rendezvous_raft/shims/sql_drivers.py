@@ -1,0 +1,45 @@
+"""What the shims and the instrumentation know about all drivers of SQL. Loads no client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rendezvous_raft.markers import MARKER_TABLE
+
+SQLALCHEMY_DIALECTS = {"postgresql", "mysql", "mariadb"}
+MISSING_TABLES = {"42P01", 1146}
+"""The errors of PostgreSQL and MySQL for a table that does not exist."""
+ROLLED_BACK_BY_MYSQL = {1213, 3101}
+"""Errors with which a COMMIT is refused: a deadlock or conflict in Galera or Group Replication."""
+UNKNOWN_TO_POSTGRES = ("08", "40003", "57P", "58", "XX")
+"""Prefixes of errors that can end a connection after its COMMIT took effect."""
+
+MISSING_TABLE = (
+    f"The table {MARKER_TABLE} must be in the schema of your data. Create it with: rendezvous"
+    " monitor schema --datastore postgres|mysql --endpoint URL --apply"
+)
+
+
+def of_this_thread(connection: Any) -> Any:
+    """Returns what stands behind an object that threads share, but that differs in each thread."""
+    if hasattr(connection, "registry"):  # `scoped_session` of SQLAlchemy
+        return connection.registry()
+    if type(connection).__module__ == "django.utils.connection":
+        from django.db import connections  # noqa: PLC0415 - the application has it
+
+        return connections[connection.alias]
+    return connection
+
+
+def error_code(error: BaseException) -> str | int | None:
+    """Returns the SQLSTATE of PostgreSQL or the error number of MySQL, None if there is none."""
+    # SQLAlchemy and Django wrap the error of the driver.
+    error = getattr(error, "orig", None) or error
+    if type(error).__module__ == "django.db.utils":
+        error = error.__cause__ or error
+    number = next(iter(error.args), None)
+    if isinstance(number, dict):  # pg8000
+        return number.get("C")
+    # psycopg2 has another name for the SQLSTATE.
+    sqlstate: str | None = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    return number if isinstance(number, int) and not isinstance(error, OSError) else sqlstate

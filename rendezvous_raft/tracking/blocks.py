@@ -1,0 +1,71 @@
+"""The `with` blocks that change how writes and reads within them are tracked."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+suppressed: ContextVar[bool] = ContextVar("rendezvous_suppressed", default=False)
+"""Whether the caller is within `suppress`."""
+_tracked: ContextVar[tuple[set[str], ...]] = ContextVar("rendezvous_tracked", default=())
+"""For each `track` block, the service whose write it tracks. Its set is empty after the block."""
+_confirmed: ContextVar[bool] = ContextVar("rendezvous_confirmed", default=False)
+
+
+@contextmanager
+def confirm_writes() -> Generator[None]:
+    """Makes each write in the block wait until its branch is registered.
+
+    Use it where somebody reads the data without the context of the request, for example in another
+    request. If the registration fails, the write raises its error, although the data exists.
+    """
+    token = _confirmed.set(True)
+    try:
+        yield
+    finally:
+        _confirmed.reset(token)
+
+
+def is_confirming() -> bool:
+    """Returns whether the caller is within `confirm_writes`."""
+    return _confirmed.get()
+
+
+@contextmanager
+def suppress() -> Generator[None]:
+    """Turns the instrumentation off within the block: writes are not tracked, reads do not wait.
+
+    Use it for data that needs no consistency, or to read what happens to be there.
+    """
+    token = suppressed.set(True)
+    try:
+        yield
+    finally:
+        suppressed.reset(token)
+
+
+def is_suppressed() -> bool:
+    """Returns whether the instrumentation must leave calls alone."""
+    return suppressed.get()
+
+
+@contextmanager
+def tracking(service: str) -> Generator[None]:
+    """Lets the instrumentation leave the data of a service alone within the block.
+
+    The block tracks its writes of this data, and a read would wait for that very write.
+    """
+    own = {service}
+    _tracked.set((*filter(None, _tracked.get()), own))
+    try:
+        yield
+    finally:
+        # Frameworks may end the block in another thread, which could not reset the variable. Tasks
+        # that the block has started also see that it is over.
+        own.clear()
+
+
+def is_tracked(service: str) -> bool:
+    """Returns whether a `track` block around the caller tracks the writes of a service."""
+    return any(service in own for own in _tracked.get())

@@ -1,0 +1,64 @@
+"""Tells whether a server that lacks a marker is late, or holds other data and will never get it.
+
+To take a late replica for another shard means a stale read. The reverse only costs a wait. So any
+sign that the two belong together counts, and an address is never such a sign.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking.sources import Absence
+
+ID_LENGTH = 10
+"""Characters at the end of the stored id that a context carries."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Origin:
+    """The data that one server holds, as the server describes it."""
+
+    kind: str
+    """A letter for the kind of datastore."""
+    servers: Collection[str]
+    """Names that a primary shares with its replicas, the current one first. It may have none."""
+    database: str
+    ids: Collection[str]
+    """Random ids that writers have stored, the oldest first. They replicate as markers do, so they
+    also reach logical replicas, and outlast a failover."""
+    is_copy: bool = False
+    """Whether it may replicate a server with which it shares no name."""
+
+    @property
+    def text(self) -> str:
+        """What a context says of a write to this server."""
+        server, stored = next(iter(self.servers), ""), next(iter(self.ids), "")
+        return f"{self.kind}.{_short(server)}.{_short(self.database)}.{stored[-ID_LENGTH:]}"
+
+    def explain(self, missing: Mapping[str, str], latest_horizon: str) -> dict[str, Absence]:
+        """Returns why markers are missing here. Leaves out origins that are not a `text`."""
+        absent = {
+            branch_id: self._compare(*parts)
+            for branch_id, origin in missing.items()
+            if "/" not in origin and len(parts := origin.split(".")) == 4
+        }
+        return absent | dict.fromkeys(horizon.covered(missing, latest_horizon), Absence.DELETED)
+
+    def _compare(self, kind: str, server: str, database: str, stored: str) -> Absence:
+        if kind != self.kind:
+            return Absence.FOREIGN
+        is_same_database = database == _short(self.database)
+        names = {_short(one) for one in self.servers} - {""}
+        if server in names and (is_same_database or not self.is_copy):
+            return Absence.LATE if is_same_database else Absence.FOREIGN
+        if stored and any(one.endswith(stored) for one in self.ids):
+            return Absence.LATE
+        differs = (server and names) or (stored and self.ids) or not is_same_database
+        return Absence.FOREIGN if differs and not self.is_copy else Absence.UNCLEAR
+
+
+def _short(name: str) -> str:
+    return name and f"{zlib.crc32(name.encode(errors='replace')):08x}"

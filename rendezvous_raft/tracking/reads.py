@@ -1,0 +1,502 @@
+"""Decides when a read may go ahead. The server that is read is the witness.
+
+1. The request has no write for the data of this server: read, without any call.
+2. This connection leads to the primary that has committed the writes: read.
+3. Look for their markers on the connection, in the snapshot of the read. One look serves the rest
+   of the request.
+4. They are missing: move the read to the primary if the rule says so, or else wait and look again.
+
+The time for waiting is one budget for the whole request. After it, the policy decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
+from rendezvous_raft.markers import MARKER_TTL_S_MIN
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking.blocks import suppressed
+from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.needs import Asked, Cluster, Needs
+from rendezvous_raft.tracking.sources import LOOK_MAX, Absence, Rule, Source, StaleSnapshot, Witness
+from rendezvous_raft.tracking.writes import ledger
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
+
+PAUSE_SHARE = 0.2
+"""The pause between two looks, as a share of the time that the read has waited."""
+PAUSE_S_MIN = 0.001
+PAUSE_S_MAX = 0.25
+NODE_PAUSE_S_MIN = 0.05
+"""The shortest pause that a read spends in a wait at its node, which the monitors can end."""
+LATE_S = 0.5
+"""How long the reads of a request stay on the primary before they try their replica again."""
+FREE_S = 0.1
+"""A shorter wait is ordinary replication. It does not bring a long request closer to an error."""
+RENEWAL_S = 60.0
+"""After this time, a request that lasts, such as a websocket, gets a new budget."""
+RECENT_S = 60.0
+"""A read that would rather move does not wait for an older write in a cookie."""
+WARNED_MAX = 1_000
+"""Servers of which a process remembers that it has warned."""
+
+_log = logging.getLogger(__name__)
+_moves: Counter[str] = Counter()
+_warned: set[str] = set()
+
+
+def moved_reads() -> dict[str, int]:
+    """Returns for each service how many reads this process has moved to a primary."""
+    return dict(_moves)
+
+
+class Budget:
+    """The time that a request has spent waiting. Waits that overlap count once."""
+
+    __slots__ = ("_counted_until_s", "_renewal_s", "_spent_s")
+
+    def __init__(self) -> None:
+        self._spent_s = self._counted_until_s = self._renewal_s = 0.0
+
+    def spent_s(self, now_s: float) -> float:
+        """Returns what a read that begins now finds used up."""
+        return self._spent_s if now_s < self._renewal_s else 0.0
+
+    def charge(self, began_s: float, now_s: float) -> None:
+        """Adds a wait that has ended."""
+        if began_s >= self._renewal_s:
+            self._spent_s, self._renewal_s = 0.0, now_s + RENEWAL_S
+        self._spent_s += now_s - max(began_s, self._counted_until_s)
+        self._counted_until_s = now_s
+
+
+@dataclass(slots=True)
+class _Memory:
+    """What the reads of one request share."""
+
+    budget: Budget = field(default_factory=Budget)
+    cookie_budget: Budget = field(default_factory=Budget)
+    """Used where a read can fail, so that a cookie cannot be the cause."""
+    asked: Asked = field(default_factory=Asked)
+    witnesses: dict[str, Witness] = field(default_factory=dict)
+    """For sources without one, by server."""
+    has_warned: bool = False
+
+
+class Reader:
+    """Lets the reads of one instrumentor wait. Without clients, it is standalone."""
+
+    def __init__(self, client: Client | None, async_client: AsyncClient | None) -> None:
+        self._clusters = [
+            None if one is None else Cluster(one, is_async=one is async_client)
+            for one in (client, async_client)
+        ]
+        self.is_standalone = client is None
+
+    def is_idle(self, session: Session) -> bool:
+        """Returns whether no read of the request has anything to wait for."""
+        if session.earlier is not None:
+            return False
+        return session.is_blank or (self.is_standalone and not (session.markers or session.unnamed))
+
+    async def wait(
+        self, rules: Iterable[Rule], source: Source | None, *, is_async: bool, decides: bool = True
+    ) -> bool:
+        """Returns when the read may go ahead. Without asyncio, the coroutine never suspends.
+
+        Args:
+            rules: The rules for the data of the read.
+            source: None: the datastore has no markers to look for, so the monitors decide.
+            is_async: Whether the driver is one for asyncio.
+            decides: False: the caller only chooses a server. A read without evidence neither fails
+                nor is counted, because it waits again when it is sent.
+
+        Returns:
+            Whether `source.move` has chosen another server, which needs its own wait.
+
+        Raises:
+            RendezvousError: Do not read.
+        """
+        session = current_session()
+        if session is not None and not self.is_idle(session):
+            if session.reads is None:
+                session.reads = _Memory()
+            for rule in rules:
+                read = _Read(session, rule, self._clusters[is_async], is_async=is_async)
+                if source is None:
+                    await read.wait_for_monitors()
+                elif await read.wait(source):
+                    return True
+                if decides and read.problems:
+                    read.decide()
+        if decides and source and source.snapshot and not source.snapshot.is_taken:
+            source.snapshot.taken_s = time.monotonic()
+        return False
+
+    async def has_markers(self, rule: Rule, source: Source, branch_ids: Sequence[str]) -> bool:
+        """Returns whether a server has all of these markers, and so is a place to move to."""
+        session = current_session()
+        assert session is not None  # noqa: S101 - only a read that waits can move
+        looks = _Looks(session, rule, source)
+        return not (await looks.absent(dict.fromkeys(branch_ids, "")) or looks.has_foreign)
+
+
+class _Looks:
+    """Steps 2 and 3: finds out which markers one connection lacks."""
+
+    def __init__(self, session: Session, rule: Rule, source: Source) -> None:
+        self._rule, self._source = rule, source
+        self.witness = source.witness or session.reads.witnesses.setdefault(
+            source.server, Witness(source.server)
+        )
+        self.witness.serve(session)
+        snapshot = source.snapshot
+        self.in_snapshot = snapshot is not None and snapshot.is_taken
+        self.found = snapshot.covered if snapshot and self.in_snapshot else self.witness.found
+        self.has_foreign = False
+        self.failure: Exception | None = None
+        """Why the last look has failed."""
+
+    def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
+        """Returns whether this server has taken one of the writes from this process."""
+        is_trusted = self._rule.trust_connection
+        return is_trusted and any(ledger.server_of(one) == self._server for one in branch_ids)
+
+    def unknown(self, wanted: Mapping[str, str | None]) -> list[str]:
+        """Returns the branches for which the connection has no evidence yet."""
+        witness = self.witness
+        rest = [one for one in wanted if one not in self.found]
+        if rest and witness.foreign:
+            self.has_foreign |= not witness.foreign.isdisjoint(rest)
+            rest = [one for one in rest if one not in witness.foreign]
+        return self._not_committed_here(rest) if witness.is_direct else rest
+
+    async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, Absence]:
+        """Returns the branches that the connection lacks, each with the reason."""
+        missing = self.unknown(wanted)
+        if not missing or not (self._rule.trust_connection or self.in_snapshot):
+            return dict.fromkeys(missing, Absence.NO_LOOK)
+        token, self.failure = suppressed.set(True), None
+        try:
+            for first in range(0, len(missing), LOOK_MAX):
+                some = missing[first : first + LOOK_MAX]
+                self.found.update(await resolved(self._source.look(self._rule, some)))
+            missing = [one for one in missing if one not in self.found]
+            absent = await self._explain({one: wanted[one] for one in missing}) if missing else {}
+        except Exception as error:  # noqa: BLE001 - any driver
+            self.failure = error
+            absent = dict.fromkeys(self._not_committed_here(missing), Absence.NO_LOOK)
+            if absent and not isinstance(error, RuntimeError):
+                _warn_once(self._source.server, error)
+        finally:
+            suppressed.reset(token)
+        return absent
+
+    async def hold(self, wanted: Iterable[str]) -> dict[str, Absence]:
+        """Keeps the server that has shown the markers for the read, or returns them as absent."""
+        hold, shown = self._source.hold, [one for one in wanted if one in self.found]
+        try:
+            if hold is None or not shown or await hold(self._rule, shown):
+                return {}
+        except Exception as error:  # noqa: BLE001 - any driver
+            self.failure = error
+            return dict.fromkeys(shown, Absence.NO_LOOK)
+        self.found.clear()
+        return dict.fromkeys(shown, Absence.LATE)
+
+    @property
+    def _server(self) -> str | None:
+        return self.witness.identity or None
+
+    def _not_committed_here(self, branch_ids: list[str]) -> list[str]:
+        if not (self._server and self._rule.trust_connection):
+            return branch_ids
+        return [one for one in branch_ids if not ledger.is_committed(one, self._server)]
+
+    async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, Absence]:
+        source, origins = self._source, {one: text or "" for one, text in missing.items()}
+        absent = dict(await source.explain(self._rule, origins)) if source.explain else {}
+        if len(absent) < len(origins):
+            here = await resolved(source.origin()) if source.origin else ""
+            absent = {one: _compare(text, here) for one, text in origins.items()} | absent
+        expired = _id_time(MARKER_TTL_S_MIN)
+        for branch_id, absence in list(absent.items()):
+            if absence is Absence.DELETED or ledger.lacks_marker(branch_id, self._server):
+                self.found.add(branch_id)
+                del absent[branch_id]
+            elif missing[branch_id] is None:
+                absent[branch_id] = Absence.NO_LOOK
+            elif absence is Absence.FOREIGN:
+                self.witness.foreign.add(branch_id)
+                self.has_foreign = True
+                del absent[branch_id]
+            elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
+                absent[branch_id] = Absence.UNCLEAR
+        return absent
+
+
+class _Read:
+    """One read of the data of one rule."""
+
+    def __init__(
+        self, session: Session, rule: Rule, cluster: Cluster | None, *, is_async: bool
+    ) -> None:
+        self._session, self._rule, self._is_async = session, rule, is_async
+        self._memory: _Memory = session.reads
+        self._proceeds = session.proceeds or rule.on_timeout == "proceed"
+        self._began_s = time.monotonic()
+        self._has_paused = False
+        self._earlier = earlier = session.earlier
+        requests = (session, *earlier.sessions) if earlier else (session,)
+        self._needs = [
+            Needs(one, rule, cluster, self._memory.asked) for one in requests if not one.is_blank
+        ]
+        self.problems: list[tuple[Needs, RendezvousError]] = []
+        """The requests for whose writes the read has no evidence."""
+
+    async def wait(self, source: Source) -> bool:
+        """Steps 1 to 4. Returns whether the read has moved."""
+        looks, pending = _Looks(self._session, self._rule, source), self._needs
+        for needs in pending:
+            if needs.has_node:
+                is_on_primary = looks.is_on_primary(needs.session.markers)
+                if needs.may_have_more(is_on_primary=is_on_primary):
+                    await needs.ask(self._left_s(needs), is_blocked=False)
+        try:
+            while pending := await self._round(source, looks, pending):
+                await self._pause(pending)
+        except _Moved:
+            _count_move(self._rule.service)
+            return True
+        finally:
+            self._charge()
+        if source.snapshot is not None:
+            lacking = {needs for needs, _ in self.problems}
+            for needs in (one for one in self._needs if one not in lacking):
+                source.snapshot.covered.update(needs.wanted(in_snapshot=True))
+        self.problems += [(one, doubt) for one in self._needs if (doubt := one.doubt())]
+        return False
+
+    async def wait_for_monitors(self) -> None:
+        """Waits at the node until the branches are closed."""
+        for needs in self._needs:
+            key = needs.session, self._rule.service, ""
+            given_up = self._earlier.awaited if self._earlier and self._is_cookie(needs) else set()
+            if key not in given_up and (
+                error := await needs.wait_for_monitors(self._left_s(needs))
+            ):
+                self.problems.append((needs, error))
+                given_up.add(key)
+        self._has_paused = time.monotonic() - self._began_s > FREE_S
+        self._charge()
+
+    def decide(self) -> None:
+        """Raises the first problem that the policy does not accept, or else counts the read."""
+        reasons = []
+        for needs, error in self.problems:
+            reason = evidence.reason_of(error)
+            if self._is_cookie(needs):
+                reason = Reason.COOKIE
+            elif self._session.proceeds or (error is needs.error and self._is_optional(needs)):
+                reason = reason or Reason.UNAVAILABLE
+            elif reason is None or not (self._proceeds or reason is Reason.UNWATCHED_SERVER):
+                raise error
+            reasons.append(reason)
+        evidence.count(reasons[0], "" if self._memory.has_warned else str(self.problems[0][1]))
+        self._memory.has_warned = True
+
+    async def _round(
+        self, source: Source, looks: _Looks, pending: Sequence[Needs]
+    ) -> dict[Needs, dict[str, Absence]]:
+        """Looks once. Returns the requests that still block the read, each with its blockers."""
+        by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
+        wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
+        if time.monotonic() < looks.witness.late_until_s:
+            await self._try_primary(source, looks.unknown(wanted))
+        absent = await looks.absent(wanted) or await looks.hold(wanted)
+        blocked = {}
+        for needs, own in by_request.items() if absent or self._needs_wait(pending) else ():
+            lacking = {one: absent[one] for one in own if one in absent}
+            if looks.in_snapshot and (stale := list(filter(needs.has_marker, lacking))):
+                self.problems.append((needs, _stale(source, stale[0])))
+            elif (blockers := needs.blockers(lacking)) or needs.needs_wait:
+                blocked[needs] = {one: lacking[one] for one in blockers}
+            else:
+                self._note_unwatched(source, looks, needs, lacking)
+        if late := [one for own in blocked.values() for one in own if wanted[one] is not None]:
+            await self._try_primary(source, late, looks.witness)
+        for needs, lacking in list(blocked.items()):
+            if error := self._end_of_patience(source, looks, needs, lacking):
+                self.problems.append((needs, error))
+                del blocked[needs]
+        return blocked
+
+    async def _try_primary(
+        self, source: Source, branch_ids: Sequence[str], witness: Witness | None = None
+    ) -> None:
+        rule, now_s = self._rule, time.monotonic()
+        if not (source.move and branch_ids and rule.when_late == "primary") or source.snapshot:
+            return
+        budgets = self._memory.budget, self._memory.cookie_budget
+        waited_s = sum(one.spent_s(self._began_s) for one in budgets) + now_s - self._began_s
+        is_due = witness is None or waited_s >= rule.primary_after or self._is_last_round()
+        if is_due and await source.move(rule, branch_ids):
+            if witness is not None:
+                witness.late_until_s = now_s + LATE_S
+            raise _Moved
+
+    async def _pause(self, blocked: Mapping[Needs, Mapping[str, Absence]]) -> None:
+        """Lets time pass: in a wait at the node if the monitors can end it, or else asleep."""
+        self._has_paused = True
+        left_s = max(min(map(self._left_s, blocked)), 0.0)
+        pause_s = PAUSE_SHARE * (time.monotonic() - self._began_s)
+        pause_s = min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
+        for needs, lacking in blocked.items():
+            if needs.has_node and Absence.LATE not in lacking.values():
+                await needs.ask(left_s, is_blocked=True)
+                if needs.has_node and (needs.blockers(lacking) or needs.needs_wait):
+                    pause_s = max(pause_s, NODE_PAUSE_S_MIN)
+                    timeout_s = max(min(pause_s, left_s), PAUSE_S_MIN)
+                    await needs.wait(timeout_s, continues=pause_s < left_s)
+                return
+        await resolved((asyncio.sleep if self._is_async else time.sleep)(min(pause_s, left_s)))
+        for needs in blocked:
+            if needs.may_have_more(is_on_primary=False):
+                await needs.ask(left_s, is_blocked=True)
+
+    def _end_of_patience(
+        self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
+    ) -> RendezvousError | None:
+        """Returns the error of a request for whose writes the read does not wait any longer."""
+        first = next(iter(lacking), "of a request that the cluster no longer holds")
+        is_blind = bool(lacking) and set(lacking.values()) == {Absence.NO_LOOK}
+        can_look = self._rule.trust_connection and not isinstance(looks.failure, RuntimeError)
+        is_old = (
+            self._is_cookie(needs)
+            and self._rule.when_late == "primary"
+            and len(horizon.covered(lacking, _id_time(RECENT_S))) == len(lacking)
+        )
+        if needs.is_mistaken:
+            return needs.error
+        # The monitors get one chance, however little time is left.
+        has_chance = needs.has_node and is_blind and not self._has_paused
+        has_time = has_chance or (self._left_s(needs) > 0 and not is_old)
+        if has_time and (needs.has_node or can_look or not is_blind):
+            return None
+        if is_blind and not needs.has_node:
+            cause = needs.error or looks.failure
+            return VisibilityUnknown(
+                f"nothing was read: {source.server} cannot show the write {first}: {cause}",
+                details={"evidence": (Reason.UNAVAILABLE if needs.error else Reason.CANNOT_KNOW)},
+            )
+        return DeadlineExceeded(
+            f"nothing was read: {source.server} lacks the write {first}, and the request has used"
+            f" up its {self._limit_s(needs):g} s for the writes of {self._rule.service}",
+            details={"evidence": Reason.TIMEOUT.value},
+        )
+
+    def _note_unwatched(
+        self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
+    ) -> None:
+        """Reports a server that lacks a closed write, but may hold other data."""
+        if unclear := [one for one in lacking if lacking[one] is Absence.UNCLEAR]:
+            looks.witness.foreign.update(unclear)
+            problem = VisibilityUnknown(
+                f"{source.server} lacks the write {unclear[0]}, which the monitors of"
+                f" {self._rule.service!r} have found. If it is a replica, add it to their"
+                " endpoints. If it has other data, leave it out of `servers` in the rule",
+                details={"evidence": Reason.UNWATCHED_SERVER.value},
+            )
+            self.problems.append((needs, problem))
+
+    @staticmethod
+    def _needs_wait(pending: Iterable[Needs]) -> bool:
+        return any(one.needs_wait for one in pending)
+
+    @staticmethod
+    def _is_optional(needs: Needs) -> bool:
+        """Returns whether the named markers decide, because the node could only have added some."""
+        return needs.is_complete and not needs.is_mistaken
+
+    def _is_cookie(self, needs: Needs) -> bool:
+        is_earlier = needs.session is not self._session and self._earlier is not None
+        return is_earlier and self._earlier is not None and self._earlier.patience_s is not None
+
+    def _is_last_round(self) -> bool:
+        return any(self._left_s(one) <= 0 for one in self._needs)
+
+    def _limit_s(self, needs: Needs) -> float:
+        patience_s = self._earlier.patience_s if self._earlier and self._is_cookie(needs) else None
+        return self._rule.timeout if patience_s is None else patience_s
+
+    def _budget(self, needs: Needs) -> Budget:
+        is_apart = self._is_cookie(needs) and not self._proceeds
+        return self._memory.cookie_budget if is_apart else self._memory.budget
+
+    def _left_s(self, needs: Needs) -> float:
+        spent_s = self._budget(needs).spent_s(self._began_s) + time.monotonic() - self._began_s
+        return self._limit_s(needs) - spent_s
+
+    def _charge(self) -> None:
+        now_s = time.monotonic()
+        is_free = now_s - self._began_s < FREE_S and not (self._proceeds or self.problems)
+        if self._has_paused and not (is_free and not self._rule.primary_after):
+            for budget in {self._budget(one) for one in self._needs}:
+                budget.charge(self._began_s, now_s)
+
+
+class _Moved(Exception):
+    """The read goes to the primary."""
+
+
+def _compare(origin: str, here: str) -> Absence:
+    """Compares two origins, each `servers/database`."""
+    if origin and origin == here:
+        return Absence.LATE
+    is_neighbour = origin and here and origin.partition("/")[0] == here.partition("/")[0]
+    return Absence.FOREIGN if is_neighbour else Absence.UNCLEAR
+
+
+def _id_time(age_s: float) -> str:
+    """Returns the time in an id of this age. It selects a policy, and is never evidence."""
+    return horizon.as_digits(int((time.time() - age_s) * 1_000))
+
+
+def _stale(source: Source, branch_id: str) -> StaleSnapshot:
+    return StaleSnapshot(
+        f"nothing was read: the transaction on {source.server} does not show the write"
+        f" {branch_id}, because its snapshot is older. Begin a new transaction, or use READ"
+        " COMMITTED",
+        details={"evidence": Reason.OLD_SNAPSHOT.value},
+    )
+
+
+def _warn_once(server: str, error: Exception) -> None:
+    if server not in _warned and len(_warned) < WARNED_MAX:
+        _warned.add(server)
+        _log.warning("Cannot look for markers on %s: %s", server, error)
+
+
+def _count_move(service: str) -> None:
+    _moves[service] += 1
+    if (counter := _move_counter()) is not None:
+        counter.labels(service).inc()
+
+
+@cache
+def _move_counter() -> Any:
+    return evidence.optional_counter(
+        "rendezvous_moved_reads", "Reads that went to the primary for a late replica.", "service"
+    )

@@ -1,0 +1,116 @@
+"""Writes markers in the background that could not be written with their call."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context
+
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.flavors import resolved, run_now
+
+RETRIES_MAX = 10_000
+"""Failed markers of one server that wait for another attempt."""
+RETRY_S = 3_600.0
+"""How long a failed marker is retried."""
+RETRY_PAUSE_S = 0.05
+"""The pause after a failed marker. It doubles with each further failure."""
+RETRY_PAUSE_S_MAX = 5.0
+
+MARKER_FAILED = (
+    "The marker of %s could not be written to %s, so readers of replicas wait. The call itself is"
+    " not affected, and the marker is retried: %s"
+)
+MARKER_LOST = "The marker of %s is not retried any more, so its branch stays open: %s"
+
+_log = logging.getLogger(__name__)
+
+_Place = tuple[str, asyncio.AbstractEventLoop | None]
+"""A server, and the event loop of the connections to it."""
+
+
+class Retries:
+    """Writes failed markers again, with one thread or task for each server."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forgets all markers. After a fork, they are left to the parent."""
+        self._lock = threading.RLock()
+        self._queues: dict[_Place, deque[tuple[str, float, Callable[[], object]]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def add(
+        self,
+        place: _Place,
+        branch_id: str,
+        error: BaseException | None,
+        retry: Callable[[], object],
+    ) -> None:
+        """Calls a function until it has written a marker. No error: this is the first attempt."""
+        server, loop = place
+        with self._lock:
+            has_worker = place in self._queues
+            queue = self._queues.setdefault(place, deque(maxlen=RETRIES_MAX))
+            if len(queue) == RETRIES_MAX:
+                _log.error(MARKER_LOST, branch_id, error)
+                return
+            queue.append((branch_id, time.monotonic() + RETRY_S, retry))
+        if has_worker:
+            return
+        if error is not None:
+            _log.error(MARKER_FAILED, branch_id, server, error)
+
+        def abandon(_: object) -> None:
+            with self._lock:
+                if self._queues.get(place) is queue:
+                    del self._queues[place]
+                    for lost_id, _, _ in queue:
+                        _log.error(MARKER_LOST, lost_id, "its event loop or thread has ended")
+
+        if loop is not None:
+            task = loop.create_task(self._work(place, asyncio.sleep), context=Context())
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(abandon)
+            return
+        try:  # Nothing waits for this thread: a missing permission would delay every exit.
+            threading.Thread(
+                target=lambda: run_now(self._work(place, time.sleep)),
+                name="rendezvous-markers",
+                daemon=True,
+            ).start()
+        except RuntimeError:
+            abandon(None)
+
+    async def _work(self, place: _Place, sleep: Callable[[float], object]) -> None:
+        queue, pause_s = self._queues[place], RETRY_PAUSE_S
+        await resolved(sleep(pause_s))
+        while True:
+            branch_id, end_s, retry = queue[0]
+            try:
+                with suppress():
+                    await resolved(retry())
+                pause_s = RETRY_PAUSE_S
+            except Exception as error:  # noqa: BLE001 - any driver
+                if time.monotonic() < end_s:
+                    queue.rotate(-1)  # the others may use a role that has the permission
+                    pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
+                    await resolved(sleep(pause_s))
+                    continue
+                _log.error(MARKER_LOST, branch_id, error)
+            with self._lock:
+                queue.popleft()
+                if not queue:
+                    del self._queues[place]
+                    return
+
+
+retries = Retries()
+os.register_at_fork(after_in_child=retries.reset)

@@ -1,0 +1,129 @@
+"""What this package needs to know about a rule, and about the connection of a read."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Literal, Protocol, TypeAlias
+
+from rendezvous_raft.client.arguments import OnTimeout
+from rendezvous_raft.context import Session
+from rendezvous_raft.errors import DeadlineExceeded
+from rendezvous_raft.tracking.waits import WaitBeforeRead
+
+LOOK_MAX = 500
+"""Branch ids in one query."""
+
+WhenLate: TypeAlias = Literal["wait", "primary"]
+"""What a read does while its replica lacks a write."""
+
+
+class Rule(Protocol):
+    """The settings of one service. `instrument.Rule` describes them."""
+
+    # ruff: noqa: D102 - they are described there
+    @property
+    def service(self) -> str: ...
+    @property
+    def regions(self) -> Sequence[str]: ...
+    @property
+    def tag(self) -> str: ...
+    @property
+    def trust_connection(self) -> bool: ...
+    @property
+    def timeout(self) -> float: ...
+    @property
+    def on_timeout(self) -> OnTimeout: ...
+    @property
+    def when_late(self) -> WhenLate: ...
+    @property
+    def primary_after(self) -> float: ...
+    def gate(self, region: str = "") -> WaitBeforeRead: ...
+
+
+class StaleSnapshot(DeadlineExceeded):
+    """A transaction cannot see a write that its request needs. Roll it back and repeat it."""
+
+
+class Absence(Enum):
+    """Why a look has not found a marker."""
+
+    DELETED = auto()
+    """The horizon covers it, so the server has the write."""
+    FOREIGN = auto()
+    """The server holds other data, such as another shard. The write will never arrive."""
+    LATE = auto()
+    """The server holds the data of the write, and lacks the write."""
+    UNCLEAR = auto()
+    """It is foreign or late."""
+    NO_LOOK = auto()
+    """The connection cannot say whether the marker is there."""
+
+
+class Witness:
+    """One connection, and what its server has shown to the request that uses it.
+
+    Args:
+        identity: What the connection itself has said about its server. It differs after a failover,
+            and is never an address. Empty: not known.
+        is_direct: Whether the server that takes the writes of the connection serves its reads too.
+    """
+
+    __slots__ = ("_request", "foreign", "found", "identity", "is_direct", "late_until_s")
+
+    def __init__(self, identity: str = "", *, is_direct: bool = True) -> None:
+        self.identity = identity
+        self.is_direct = is_direct
+        self.found: set[str] = set()
+        """The markers that the server has. Visible data stays visible (V4)."""
+        self.foreign: set[str] = set()
+        """The markers that it will never have."""
+        self.late_until_s = 0.0
+        """Until then, reads go to the primary without another look."""
+        self._request: object = None
+
+    def serve(self, session: Session) -> None:
+        """Forgets what the server has shown to another request."""
+        if self._request is not session.identity:
+            self._request, self.late_until_s = session.identity, 0.0
+            self.found, self.foreign = set(), set()
+
+
+class Snapshot:
+    """Stands for a transaction that sees only what was committed before its first statement."""
+
+    def __init__(self) -> None:
+        self.taken_s: float | None = None
+        self.covered: set[str] = set()
+        """The branches for which it has evidence."""
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether the wait before the first statement is over."""
+        return self.taken_s is not None
+
+
+Look: TypeAlias = Callable[[Any, Sequence[str]], Iterable[str] | Awaitable[Iterable[str]]]
+"""Gets a rule and branch ids, and returns those whose marker a connection sees."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """Where a read goes. Its functions may return awaitables, and their errors prove nothing."""
+
+    server: str
+    """`host:port/database`, for messages."""
+    look: Look
+    """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed."""
+    origin: Callable[[], str | Awaitable[str]] | None = None
+    """Returns `servers/database`, a text that a primary shares with its replicas."""
+    snapshot: Snapshot | None = None
+    witness: Witness | None = None
+    """None: all connections to `server` reach the same server."""
+    explain: Callable[[Any, Mapping[str, str]], Awaitable[Mapping[str, Absence]]] | None = None
+    """Gets a rule and the origin of each missing marker. It may leave markers to `origin`."""
+    hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
+    """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
+    move: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
+    """Chooses a primary with these markers for the read. False: the process knows none."""

@@ -1,0 +1,359 @@
+"""Follows a write from its first statement to its end, and remembers where it was committed.
+
+The context names the marker from the first statement on. With a cluster, the write is a branch too.
+
+| the write ends with | its marker | its branch |
+|---|---|---|
+| `committed` | replaces those that its server already had | monitors close it |
+| `rolled_back` | leaves the context. If that was sent, it is written without data | is closed |
+| `in_doubt` | stays in the context | stays open until a monitor finds the marker |
+| `marker_failed` | is written again in the background | the same |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import suppress as ignore
+from functools import cache
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+from rendezvous_raft.client._ids import IdFactory, branch_prefix
+from rendezvous_raft.client.arguments import BranchSpec
+from rendezvous_raft.client.evidence import optional_counter
+from rendezvous_raft.context import Session
+from rendezvous_raft.limits import LOCATOR_BYTES_MAX
+from rendezvous_raft.markers import BESIDE
+from rendezvous_raft.tracking.blocks import is_confirming, suppress
+from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.retries import retries
+from rendezvous_raft.tracking.sources import LOOK_MAX, Look, Rule, Witness
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import AsyncClient, Client
+    from rendezvous_raft.tracking.registrar import Registration
+
+ENDED_MAX = 50_000
+"""Ended writes that a process remembers. Reads look for the markers of older ones."""
+UNREPLACED_MAX = 3
+"""With so many markers of other processes for its server, a write looks for them."""
+CLOCK_ERROR_MS_MAX = 60_000
+"""How far the time in an id may differ from the clock of its server."""
+
+_ids = IdFactory()
+_failures: Counter[str] = Counter()
+
+
+def failed_markers() -> dict[str, int]:
+    """Returns for each service how many markers this process could not write at the first try."""
+    return dict(_failures)
+
+
+class ServerClock:
+    """The time of a server. Horizons follow it, so a wrong clock here must not get into an id."""
+
+    __slots__ = ("_offset_ms",)
+
+    def __init__(self, now_ms: int | None = None) -> None:
+        self._offset_ms = None if now_ms is None else now_ms - time.monotonic_ns() // 1_000_000
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the server has said what time it is."""
+        return self._offset_ms is not None
+
+    def now_ms(self) -> int:
+        """Returns the time of this machine, unless that of the server is far from it."""
+        own_ms = time.time_ns() // 1_000_000
+        if self._offset_ms is None:
+            return own_ms
+        server_ms = time.monotonic_ns() // 1_000_000 + self._offset_ms
+        return own_ms if abs(own_ms - server_ms) <= CLOCK_ERROR_MS_MAX else server_ms
+
+    def ulid(self) -> str:
+        """Returns the end of a new branch id."""
+        return IdFactory(now_ms=self.now_ms).request_id()
+
+
+class Write:
+    """A call or a transaction that changes data. Only the first call that ends it counts.
+
+    Any thread may end it, also after the request. Only `confirm` blocks or raises.
+
+    Args:
+        client: Registers its branches. None: standalone.
+        session: The request.
+        server: `host:port/database`.
+        origin: Names the data of the server. See `Source.origin` and `Source.explain`.
+        witness: The connection. None: all connections to `server` reach the same server.
+        ulid: Returns what a new branch id ends with.
+        locator: That of its branches. Empty: `BESIDE` and the origin.
+        is_async: Whether the driver is one for asyncio. None: whether the client is.
+    """
+
+    def __init__(
+        self,
+        client: Client | AsyncClient | None,
+        session: Session,
+        server: str,
+        origin: str,
+        *,
+        witness: Witness | None = None,
+        ulid: Callable[[], str] = _ids.request_id,
+        locator: bytes = b"",
+        is_async: bool | None = None,
+    ) -> None:
+        if is_async is None:
+            is_async = inspect.iscoroutinefunction(getattr(client, "register_branch", None))
+        self.is_async = is_async
+        self.session = session
+        self.server = server
+        self.witness = witness
+        self.markers: list[tuple[Any, str]] = []
+        """The branch id to store for each rule."""
+        self.is_marked = False
+        """Whether it has ended with `committed`."""
+        self.is_awaited = False
+        """Whether it was rolled back after its context had left, so that it needs its marker."""
+        self._client, self._origin, self._ulid = client, origin, ulid
+        self._locator = (locator or BESIDE + origin.encode())[:LOCATOR_BYTES_MAX]
+        self._branches: list[Registration] = []
+        self._replaces: list[tuple[Session, str, Rule]] = []
+        self._exports = session.exports
+        self._is_confirmed = False
+        self._has_ended = False
+
+    def add(self, rules: Iterable[Rule]) -> None:
+        """Begins a branch for each rule that has none yet."""
+        for rule in rules:
+            if any(rule is known for known, _ in self.markers):
+                continue
+            self._replaces += [
+                (session, branch_id, rule)
+                for session, branch_id, _ in _earlier(self.session, rule)
+                if self._is_here(branch_id)
+            ]
+            branch_id = branch_prefix(rule.service) + self._ulid()
+            self.markers.append((rule, branch_id))
+            ledger.begin(self, branch_id)
+            self.session.name_marker(branch_id, self._origin, is_registered=bool(self._client))
+            if self._client is not None:
+                self._register(self._client, rule, branch_id)
+
+    @property
+    def replaces(self) -> list[tuple[Any, str]]:
+        """The earlier markers that this one covers, each with its rule."""
+        return [(rule, branch_id) for _, branch_id, rule in self._replaces]
+
+    def move_to(self, server: str, witness: Witness) -> None:
+        """Notes where the driver sends the write again. A new primary may lack earlier ones."""
+        if witness.identity != self._identity:
+            self.server, self.witness, self._replaces = server, witness, []
+
+    def committed(self) -> None:
+        """Notes that the server has the data and the markers."""
+        self._end(self._identity, is_marked=True)
+
+    def marker_is_due(self, *, is_committed: bool) -> None:
+        """Notes that the request must wait for the write, although its marker is yet to follow.
+
+        Args:
+            is_committed: Whether the server of the write has the data already.
+        """
+        for _, branch_id in () if self._has_ended else self.markers:
+            ledger.end(branch_id, self._identity if is_committed else _NOWHERE, is_marked=False)
+
+    def rolled_back(self) -> None:
+        """Notes that nothing was written."""
+        self._replaces = []
+        if self._end(_EVERYWHERE, is_marked=False):
+            self._is_confirmed = False
+            self.session.drop_markers(branch_id for _, branch_id in self.markers)
+            self.is_awaited = bool(self.markers) and self.session.exports != self._exports
+            for branch in self._branches:
+                branch.withdraw(with_notice=True)
+
+    def in_doubt(self) -> None:
+        """Notes that the server may have the data and the markers."""
+        self._replaces = []
+        self._end(_NOWHERE, is_marked=False)
+
+    def marker_failed(
+        self,
+        error: BaseException | None,
+        retry: Callable[[], object],
+        *,
+        checks_server: bool = False,
+    ) -> None:
+        """Notes that the server has the data, or the write `is_awaited`, but has no markers.
+
+        Args:
+            error: Why not. None: its connection has ended.
+            retry: Writes the markers on another connection, or raises. For asyncio, it is a
+                coroutine function, which runs in the current event loop.
+            checks_server: Whether `retry` refuses another server. Only then does the marker
+                replace earlier ones, which a failover may lose.
+        """
+        if not checks_server:
+            self._replaces = []
+        is_due = self._end(self._identity, is_marked=False) or self.is_awaited
+        self.is_awaited = False
+        if not (is_due and self.markers):
+            return
+        for rule, _ in self.markers if error else ():
+            _failures[rule.service] += 1
+            if (counter := _counter()) is not None:
+                counter.labels(rule.service).inc()
+        loop = None
+        with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
+            loop = asyncio.get_running_loop() if self.is_async else None
+        retries.add((self.server, loop), self.markers[0][1], error, retry)
+
+    def confirm(self) -> None:
+        """Within `confirm_writes`, blocks until the branches are registered, or raises."""
+        for branch in self._branches if self._is_confirmed else ():
+            _registrar().confirm(branch)
+
+    async def confirm_async(self) -> None:
+        """See `confirm`. For a synchronous driver, it blocks and never suspends."""
+        if not self.is_async:
+            self.confirm()
+            return
+        for branch in self._branches if self._is_confirmed else ():
+            await _registrar().confirm_async(branch)
+
+    @property
+    def _identity(self) -> str:
+        return self.server if self.witness is None else self.witness.identity
+
+    def _register(self, client: Client | AsyncClient, rule: Rule, branch_id: str) -> None:
+        spec = BranchSpec(rule.service, rule.regions, branch_id, rule.tag, locator=self._locator)
+        self._is_confirmed |= is_confirming()
+        self._branches.append(
+            _registrar().Registration(client, self.session, spec, is_urgent=is_confirming())
+        )
+
+    def _is_here(self, branch_id: str) -> bool:
+        """Returns whether the server has a write already, so that this one follows it."""
+        # An address is no evidence: after a failover, its server may have lost the write.
+        witness = self.witness
+        if witness is None:
+            return ledger.is_committed(branch_id, self.server)
+        witness.serve(self.session)
+        return branch_id in witness.found or ledger.is_committed(branch_id, witness.identity)
+
+    def _end(self, identity: str, *, is_marked: bool) -> bool:
+        if self._has_ended:
+            return False
+        self._has_ended, self.is_marked = True, is_marked
+        for _, branch_id in self.markers:
+            ledger.end(branch_id, identity, is_marked=is_marked)
+        for session, branch_id, rule in self._replaces:
+            session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
+            if session is not self.session or not session.is_private:
+                self.session.note_replaced([branch_id])
+        self._replaces = []
+        return True
+
+
+async def look_back(
+    session: Session,
+    rule: Rule,
+    origin: str,
+    witness: Witness,
+    look: Look,
+    *,
+    at_least: int = UNREPLACED_MAX,
+) -> None:
+    """Looks for the markers of other processes before a write, so that it can replace them.
+
+    Otherwise a context would grow with each service that writes.
+    """
+    witness.serve(session)
+    unknown = [
+        branch_id
+        for owner, branch_id, written_to in _earlier(session, rule)
+        if written_to == origin and branch_id not in witness.found
+        if ledger.is_needed(branch_id, owner)
+        and not ledger.is_committed(branch_id, witness.identity)
+    ]
+    if len(unknown) >= at_least:
+        with ignore(Exception), suppress():  # tidy: allow swallowing: they stay in the context
+            witness.found.update(await resolved(look(rule, unknown[:LOOK_MAX])))
+
+
+def _earlier(session: Session, rule: Rule) -> list[tuple[Session, str, str]]:
+    """Returns the markers of a service in a request and in its cookie, each with its origin."""
+    prefix, earlier = branch_prefix(rule.service), session.earlier
+    cookie = earlier.sessions if earlier and earlier.patience_s is not None else ()
+    return [
+        (owner, branch_id, origin)
+        for owner in (session, *cookie)
+        for branch_id, origin in owner.markers.items()
+        if branch_id[: branch_id.rfind("-") + 1] == prefix
+    ]
+
+
+@cache
+def _registrar() -> Any:
+    from rendezvous_raft.tracking import registrar  # noqa: PLC0415 - it loads gRPC
+
+    return registrar
+
+
+@cache
+def _counter() -> Any:
+    return optional_counter(
+        "rendezvous_failed_markers", "Markers that could not be written with their call.", "service"
+    )
+
+
+_EVERYWHERE = "*"
+_NOWHERE = ""
+
+
+class Ledger:
+    """The recent writes of this process. Each step is one operation on a dictionary."""
+
+    def __init__(self) -> None:
+        self._open: WeakValueDictionary[str, Write] = WeakValueDictionary()
+        self._ended: OrderedDict[str, tuple[str, bool]] = OrderedDict()
+        """The `Witness.identity` of the server that has each write, and whether it is marked."""
+
+    def begin(self, write: Write, branch_id: str) -> None:
+        """Adds a branch of an open write."""
+        self._open[branch_id] = write
+
+    def end(self, branch_id: str, identity: str, *, is_marked: bool) -> None:
+        """Notes which server has the write of a branch."""
+        self._ended[branch_id] = identity, is_marked
+        self._open.pop(branch_id, None)
+        if len(self._ended) > ENDED_MAX:
+            self._ended.popitem(last=False)
+
+    def is_needed(self, branch_id: str, session: Session) -> bool:
+        """Returns False for a write that was rolled back, or that the request itself has open."""
+        if (ended := self._ended.get(branch_id)) is not None:
+            return ended[0] != _EVERYWHERE
+        write = self._open.get(branch_id)
+        return write is None or write.session.identity is not session.identity
+
+    def server_of(self, branch_id: str) -> str:
+        """Returns the identity of the server that has a write, also an open one. Empty: unknown."""
+        write = self._open.get(branch_id)
+        return write._identity if write else self._ended.get(branch_id, (_NOWHERE,))[0]  # noqa: SLF001
+
+    def is_committed(self, branch_id: str, identity: str | None) -> bool:
+        """Returns whether a server has committed a write for this process."""
+        return bool(identity) and self._ended.get(branch_id, (_NOWHERE,))[0] == identity
+
+    def lacks_marker(self, branch_id: str, identity: str | None) -> bool:
+        """Returns whether a server has committed a write, but not yet its marker."""
+        return bool(identity) and self._ended.get(branch_id) == (identity, False)
+
+
+ledger = Ledger()
