@@ -8,8 +8,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path[1:1] = map(str, Path(__file__).resolve().parents[1:3])  # as pytest does
-
 import stored_markers
 import stored_replica
 import stored_shards

@@ -7,7 +7,6 @@ and the headers. Each line of standard output is its result.
 from __future__ import annotations
 
 import json
-import os
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -80,7 +79,7 @@ def serve():
 
 
 if __name__ == "__main__":
-    assert Path(rv.__file__).parent.parent.samefile(os.getcwd()), "another SDK runs"
+    assert Path(rv.__file__).parent.parent.samefile(Path.cwd()), "another SDK runs"
     for line in sys.stdin:
         method, headers = json.loads(line)
         before = sum(reads_without_evidence().values())

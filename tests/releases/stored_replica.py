@@ -83,7 +83,5 @@ def record(version, directory, target):
 
 
 def _wait_for_a_snapshot(replica):
-    until(
-        lambda: b"\nrendezvous_replicate_snapshot_index 4.0" in replica.get("/metrics"),
-        "a snapshot",
-    )
+    line = b"\nrendezvous_replicate_snapshot_index 4.0"
+    until(lambda: line in replica.get("/metrics"), "a snapshot")
