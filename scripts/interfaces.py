@@ -243,7 +243,8 @@ def metrics() -> Items:
         ceilings = _module("scaling.ceilings").Ceilings(shard=1)
         _module("scaling.metrics").ScalerMetrics(registry, ceilings, target=1)
         config = _module("server.gateway.settings").GatewayConfig(endpoints=("127.0.0.1:7600",))
-        registries.append(_module("server.gateway.process").Gateway(config)._registry)  # noqa: SLF001
+        gateway = _module("server.gateway.process").Gateway(config)
+        registries.append(gateway._registry)  # noqa: SLF001
     # A metric without samples shows its labels only in private attributes.
     own = [one for each in registries for one in each._registry._collector_to_names]  # noqa: SLF001
     for collector in (*own, *REGISTRY._collector_to_names):  # noqa: SLF001
