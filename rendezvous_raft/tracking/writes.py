@@ -134,8 +134,8 @@ class Write:
                 continue
             self._replaces += [
                 (session, branch_id, rule)
-                for session, branch_id, _ in _earlier(self.session, rule)
-                if self._is_here(branch_id)
+                for session, branch_id, origin in _earlier(self.session, rule)
+                if self._is_here(branch_id, origin)
             ]
             branch_id = branch_prefix(rule.service) + self._ulid()
             self.markers.append((rule, branch_id))
@@ -237,14 +237,16 @@ class Write:
             _registrar().Registration(client, self.session, spec, is_urgent=is_confirming())
         )
 
-    def _is_here(self, branch_id: str) -> bool:
+    def _is_here(self, branch_id: str, origin: str) -> bool:
         """Returns whether the server has a write already, so that this one follows it."""
         # An address is no evidence: after a failover, its server may have lost the write.
         witness = self.witness
         if witness is None:
             return ledger.is_committed(branch_id, self.server)
         witness.serve(self.session)
-        return branch_id in witness.found or ledger.is_committed(branch_id, witness.identity)
+        # A horizon also lets a look find the old markers of other shards.
+        is_found = branch_id in witness.found and origin == self._origin
+        return is_found or ledger.is_committed(branch_id, witness.identity)
 
     def _end(self, identity: str, *, is_marked: bool) -> bool:
         if self._has_ended:

@@ -1,0 +1,340 @@
+"""The real `tracking`, contexts and cookies of several processes, around a model of two shards.
+
+The datastore, its driver and the released SDK are stand-ins. The driver takes the steps of
+`instrument/sql`. The cluster is that of `visibility_world.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+from dataclasses import dataclass, field
+
+from visibility_world import DAY, Transport, World
+
+from chaos.benches.fake_clock import WALL_BEGIN_MS
+from rendezvous_raft import RendezvousError, Unavailable
+from rendezvous_raft.client import background, evidence
+from rendezvous_raft.context import use_session
+from rendezvous_raft.instrument import arrivals
+from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.markers import BESIDE
+from rendezvous_raft.propagation import calls, cookie
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking import needs, reads, registrar, writes
+from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking.sources import Source, Witness
+
+SERVICES = ("shop", "media")
+RULES = {name: Rule(service=name, regions=["us"]) for name in SERVICES}
+COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=0.05, max_age_s=100 * DAY)
+EDGE = arrivals.Arrivals(start_requests=True, cookie=COOKIE)
+_numbers = itertools.count()
+
+
+@dataclass(eq=False)
+class Transaction:
+    """What the datastore knows of a write."""
+
+    shard: Shard
+    service: str
+    began_s: float
+    state: str = "open"
+    """Or `committed`, or `rolled back`."""
+    branch_id: str = ""
+    is_lost: bool = False
+    is_in_gap: bool = False
+    """Whether markers were deleted while it was lost or open, an hour after it began."""
+
+
+@dataclass(eq=False)
+class Server:
+    shard: Shard
+    identity: str = ""
+    """Empty: a replica."""
+    data: set = field(default_factory=set)
+    rows: set = field(default_factory=set)
+    """The table of markers."""
+
+    def apply(self, transaction, added, deleted):
+        if transaction and transaction.state == "committed":
+            self.data.add(transaction)
+        self.rows = self.rows - deleted | added
+
+    def origin(self):
+        ids = horizon.origin_ids(self.rows)
+        return Origin(kind="p", servers=[self.shard.name], database="app", ids=ids)
+
+    def look(self, rule, branch_ids):
+        return self.rows.intersection(branch_ids)
+
+    async def explain(self, rule, missing):
+        return self.origin().explain(missing, horizon.latest(self.rows))
+
+
+class Shard:
+    """A primary, and a replica that applies its commits in order."""
+
+    def __init__(self, name):
+        self.name = name
+        """Empty: its servers share no name, as in MySQL."""
+        self.replica = Server(self)
+        self.in_transit = []
+        self._promote()
+
+    def commit(self, transaction=None, added=(), deleted=()):
+        self.in_transit.append((transaction, set(added), set(deleted)))
+        self.primary.apply(*self.in_transit[-1])
+
+    def replicate(self, count=None):
+        for entry in self.in_transit[:count]:
+            self.replica.apply(*entry)
+        del self.in_transit[:count]
+
+    def fail_over(self):
+        for transaction, _, _ in self.in_transit:
+            if transaction:
+                transaction.is_lost = True
+        self.in_transit = []
+        self._promote()
+
+    def _promote(self):
+        identity = f"server-{next(_numbers)}"
+        self.primary = Server(self, identity, set(self.replica.data), set(self.replica.rows))
+
+
+@dataclass(eq=False)
+class Process:
+    client: object
+    """None: standalone."""
+    skew_s: float = 0
+    ledger: writes.Ledger = field(default_factory=writes.Ledger)
+    idle: dict = field(default_factory=dict)
+    """Its connection to each server."""
+
+    def __post_init__(self):
+        self.reader = reads.Reader(self.client and object(), self.client)
+
+    def connection(self, server):
+        return self.idle.setdefault(server, Witness(server.identity))
+
+
+@dataclass(eq=False)
+class Work:
+    """A call, a message or the request of a browser, in one process."""
+
+    process: Process
+    call: calls.IncomingCall
+
+    @property
+    def session(self):
+        return self.call.session
+
+
+class Outage(Transport):
+    async def send(self, call, attempt):
+        if self.world.is_down:
+            raise Unavailable("the cluster is down")
+        return await super().send(call, attempt)
+
+
+class Deployment(World):
+    """Belongs to a `VirtualLoop`. It also stands in for the module `time`."""
+
+    def __init__(self, patch, *, has_names=True):
+        self.is_down, self._ticks = False, 0
+        super().__init__()
+        self.shards = [Shard(name * has_names) for name in ("1", "2")]
+        self.transactions, self.open_writes, self.queued = [], {}, []
+        self.process = Process(None)
+        self.has_cluster = False
+        for module in (reads, needs, writes):
+            patch.setattr(module, "time", self)
+        patch.setattr(cookie, "time", self.time)
+        patch.setattr(arrivals, "_ids", self.us._ids)
+        patch.setattr(registrar, "_submit", lambda *work: self.queued.append(work))
+        patch.setattr(background, "offer_summaries", lambda *_: None)  # they need a thread
+        for name in vars(writes.ledger):
+            patch.setattr(writes.ledger, name, None)
+
+    async def start(self, kinds, skews_s=()):
+        """Returns a process for each of `standalone` and `cluster`."""
+        if "cluster" in kinds:
+            self.has_cluster = True
+            await self.open(services=())
+            for service in SERVICES:
+                self.start_monitor(service, markers=self)
+        for shard in self.shards:
+            if not shard.name:  # without the note, such shards cannot be told apart
+                self._add_origin(shard)
+            self.delete_markers(shard)
+            shard.replicate()
+        return [
+            Process(self._application_client() if kind == "cluster" else None, skew_s)
+            for kind, skew_s in itertools.zip_longest(kinds, skews_s, fillvalue=0)
+        ]
+
+    async def stop(self):
+        if self.has_cluster:
+            await self.close()
+
+    def _application_client(self):
+        client = self.client()
+        client._transport = Outage(self)
+        return client
+
+    def intersection(self, branch_ids):
+        """Finds markers for the monitors, which watch both replicas."""
+        return {
+            one.branch_id
+            for one in self.transactions
+            if one.branch_id in branch_ids
+            if one.branch_id in (rows := one.shard.replica.rows)
+            or horizon.covered([one.branch_id], horizon.latest(rows))
+        }
+
+    # The clocks. Those of the servers are right, and that of the current process may be wrong.
+
+    def monotonic(self):
+        self._ticks += 1  # or a wait could stop a rounding error before its end
+        return self.clock.monotonic_s() + self._ticks * 1e-8
+
+    def monotonic_ns(self):
+        return int(self.monotonic() * 1e9)
+
+    def time(self):
+        return WALL_BEGIN_MS / 1000 + self.monotonic() + self.process.skew_s
+
+    def time_ns(self):
+        return int(self.time() * 1e9)
+
+    def within(self, work):
+        self.process = work.process
+        vars(writes.ledger).update(vars(work.process.ledger))
+        return use_session(work.session)
+
+    # Contexts
+
+    def visit(self, process, cookies=""):
+        self.process = process
+        options = {"on_dropped": None, "start_request": None, "admission": EDGE}
+        return Work(process, calls.IncomingCall({}, cookies=cookies, **options))
+
+    def cookie_of(self, work):
+        with self.within(work):
+            return work.call.http_headers(is_secure=False).get("set-cookie", "").partition(";")[0]
+
+    def send(self, work):
+        with self.within(work):
+            return calls.context_to_send(blocks_loop=False).to_headers()
+
+    def receive(self, process, headers):
+        return Work(process, calls.IncomingCall(headers, on_dropped=None, start_request=None))
+
+    def respond(self, callee, caller, *, is_released=False):
+        headers = callee.call.response_headers()
+        calls.learn(caller.session, released(headers) if is_released else headers, None)
+
+    async def register(self):
+        """Sends the registrations and closes that the processes have queued."""
+        while self.queued:
+            client, session, branch = self.queued.pop(0)
+            if branch.is_over:
+                await registrar._close(client, session, [branch])
+            else:
+                await registrar._register(client, session, [branch], 2)
+
+    # The driver
+
+    async def begin(self, work, shard, service="shop"):
+        server, rule = shard.primary, RULES[service]
+        witness, origin = work.process.connection(server), server.origin().text
+        del work.process.idle[server]
+        with self.within(work):
+            await writes.look_back(work.session, rule, origin, witness, server.look)
+            write = writes.Write(
+                work.process.client,
+                work.session,
+                "db:5432/app",
+                origin,
+                witness=witness,
+                ulid=writes.ServerClock(self.clock.wall_ms()).ulid,
+                locator=BESIDE + f"{shard.name}/app".encode(),
+            )
+            write.add([rule])
+        transaction = Transaction(shard, service, self.monotonic(), branch_id=write.markers[0][1])
+        self.transactions.append(transaction)
+        self.open_writes[transaction] = work, write, server
+        return transaction
+
+    def end(self, transaction, how="commit"):
+        """Ends with `commit`, `roll back`, or `doubt`: a commit whose answer gets lost."""
+        work, write, server = self.open_writes.pop(transaction)
+        shard = transaction.shard
+        with self.within(work):
+            if how == "roll back" or server is not shard.primary:
+                transaction.state = "rolled back"
+                write.rolled_back()
+                if write.is_awaited:
+                    shard.commit(transaction, [transaction.branch_id])
+                return
+            transaction.state = "committed"
+            shard.commit(transaction, [transaction.branch_id])
+            if how == "doubt":
+                write.in_doubt()
+                return
+            write.committed()
+            work.process.idle[server] = write.witness
+        if not horizon.origin_ids(server.rows):
+            self._add_origin(shard)
+
+    def delete_markers(self, shard):
+        rows, now_ms = shard.primary.rows, self.clock.wall_ms()
+        if not horizon.is_due(horizon.latest(rows), now_ms):
+            return
+        for one in self.transactions:
+            age_ms = 1000 * (self.monotonic() - one.began_s)
+            if one.shard is shard and (one.is_lost or one.state == "open"):
+                one.is_in_gap |= age_ms >= 3_600_000 - 60_000  # a clock may be a minute off
+        latest = horizon.as_digits(now_ms - horizon.AGE_MS)
+        shard.commit(added=[horizon.HORIZON + latest], deleted=horizon.superseded(list(rows)))
+        shard.commit(deleted=horizon.covered(rows, latest))
+
+    async def query(self, work, server, rule):
+        """Returns the server that was read, and `read`, `counted` or the error."""
+        process, chosen = work.process, [server]
+
+        def source(of, **more):
+            origin, witness = f"{of.shard.name}/app", process.connection(of)
+            return Source("db:5432/app", of.look, lambda: origin, None, witness, of.explain, **more)
+
+        async def move(rule, branch_ids):
+            # The application does not say which of its databases belong together.
+            for shard in sorted(self.shards, key=lambda one: one is server.shard):
+                if await process.reader.has_markers(rule, source(shard.primary), branch_ids):
+                    chosen.append(shard.primary)
+                    return True
+            return False
+
+        before = evidence.reads_without_evidence()
+        try:
+            with self.within(work):
+                if rule.when_late == "primary":
+                    first = source(server, move=move)
+                    await process.reader.wait([rule], first, is_async=True, decides=False)
+                await process.reader.wait([rule], source(chosen[-1]), is_async=True)
+        except RendezvousError as error:
+            return chosen[-1], repr(error)
+        return chosen[-1], "read" if evidence.reads_without_evidence() == before else "counted"
+
+    def replicate_soon(self, shard):
+        return asyncio.get_running_loop().call_later(0.01, shard.replicate)
+
+    def _add_origin(self, shard):
+        shard.commit(added=[horizon.ORIGIN + self.us._ids.request_id()])
+
+
+def released(headers):
+    """Returns what a released SDK passes on: only the fields that it knows."""
+    return {name: re.sub(r";[muex]=[^;]*", "", text) for name, text in headers.items()}
