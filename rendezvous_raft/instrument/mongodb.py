@@ -224,13 +224,13 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             rules = [replace(rule, trust_connection=False) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
-        async def move(rule: Rule, branch_ids: Sequence[str]) -> bool:
+        async def move(rule: Rule, late: Mapping[str, str]) -> bool:
             has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False
             primary = replace(markers, member=await _primary(client))
             source = self._source(primary, is_majority=is_majority)
-            return await self.reader.has_markers(rule, source, branch_ids)
+            return await self.reader.has_markers(rule, source, late)
 
         source = self._source(markers, is_majority=is_majority, snapshot=snapshot, move=move)
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))

@@ -45,7 +45,10 @@ class Origin:
             for branch_id, origin in missing.items()
             if "/" not in origin and len(parts := origin.split(".")) == 4
         }
-        return absent | dict.fromkeys(horizon.covered(missing, latest_horizon), Absence.DELETED)
+        for branch_id in horizon.covered(missing, latest_horizon):
+            is_own = absent.get(branch_id) is Absence.LATE
+            absent[branch_id] = Absence.DELETED if is_own else Absence.DELETED_OR_FOREIGN
+        return absent
 
     def _compare(self, kind: str, server: str, database: str, stored: str) -> Absence:
         if kind != self.kind:

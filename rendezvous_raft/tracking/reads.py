@@ -145,12 +145,12 @@ class Reader:
             source.snapshot.taken_s = time.monotonic()
         return False
 
-    async def has_markers(self, rule: Rule, source: Source, branch_ids: Sequence[str]) -> bool:
+    async def has_markers(self, rule: Rule, source: Source, markers: Mapping[str, str]) -> bool:
         """Returns whether a server has all of these markers, and so is a place to move to."""
         session = current_session()
         assert session is not None  # noqa: S101 - only a read that waits can move
         looks = _Looks(session, rule, source)
-        return not (await looks.absent(dict.fromkeys(branch_ids, "")) or looks.has_foreign)
+        return not await looks.absent(markers) and looks.witness.foreign.isdisjoint(markers)
 
 
 class _Looks:
@@ -165,7 +165,6 @@ class _Looks:
         snapshot = source.snapshot
         self.in_snapshot = snapshot is not None and snapshot.is_taken
         self.found = snapshot.covered if snapshot and self.in_snapshot else self.witness.found
-        self.has_foreign = False
         self.failure: Exception | None = None
         """Why the last look has failed."""
 
@@ -179,9 +178,15 @@ class _Looks:
         witness = self.witness
         rest = [one for one in wanted if one not in self.found]
         if rest and witness.foreign:
-            self.has_foreign |= not witness.foreign.isdisjoint(rest)
             rest = [one for one in rest if one not in witness.foreign]
         return self._not_committed_here(rest) if witness.is_direct else rest
+
+    def late(self, missing: Iterable[str], wanted: Mapping[str, str | None]) -> dict[str, str]:
+        """Returns the origin of each missing marker that is known to belong to this server's data.
+
+        Any other may belong to another shard, whose primary must not get the read.
+        """
+        return {one: wanted[one] or "" for one in missing if wanted[one] in self.witness.late}
 
     async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, Absence]:
         """Returns the branches that the connection lacks, each with the reason."""
@@ -231,16 +236,20 @@ class _Looks:
         if len(absent) < len(origins):
             here = await resolved(source.origin()) if source.origin else ""
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
+        self.witness.late.update(origins[one] for one in absent if absent[one] is Absence.LATE)
         expired = _id_time(MARKER_TTL_S_MIN)
         for branch_id, absence in list(absent.items()):
             if absence is Absence.DELETED or ledger.lacks_marker(branch_id, self._server):
                 self.found.add(branch_id)
                 del absent[branch_id]
+            elif absence is Absence.DELETED_OR_FOREIGN:
+                self.found.add(branch_id)
+                self.witness.foreign.add(branch_id)
+                del absent[branch_id]
             elif missing[branch_id] is None:
                 absent[branch_id] = Absence.NO_LOOK
             elif absence is Absence.FOREIGN:
                 self.witness.foreign.add(branch_id)
-                self.has_foreign = True
                 del absent[branch_id]
             elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
                 absent[branch_id] = Absence.UNCLEAR
@@ -324,7 +333,7 @@ class _Read:
         by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
         if time.monotonic() < looks.witness.late_until_s:
-            await self._try_primary(source, looks.unknown(wanted))
+            await self._try_primary(source, looks.late(looks.unknown(wanted), wanted))
         absent = await looks.absent(wanted) or await looks.hold(wanted)
         blocked = {}
         for needs, own in by_request.items() if absent or self._needs_wait(pending) else ():
@@ -335,7 +344,7 @@ class _Read:
                 blocked[needs] = {one: lacking[one] for one in blockers}
             else:
                 self._note_unwatched(source, looks, needs, lacking)
-        if late := [one for own in blocked.values() for one in own if wanted[one] is not None]:
+        if late := looks.late([one for own in blocked.values() for one in own], wanted):
             await self._try_primary(source, late, looks.witness)
         for needs, lacking in list(blocked.items()):
             if error := self._end_of_patience(source, looks, needs, lacking):
@@ -344,15 +353,15 @@ class _Read:
         return blocked
 
     async def _try_primary(
-        self, source: Source, branch_ids: Sequence[str], witness: Witness | None = None
+        self, source: Source, late: Mapping[str, str], witness: Witness | None = None
     ) -> None:
         rule, now_s = self._rule, time.monotonic()
-        if not (source.move and branch_ids and rule.when_late == "primary") or source.snapshot:
+        if not (source.move and late and rule.when_late == "primary") or source.snapshot:
             return
         budgets = self._memory.budget, self._memory.cookie_budget
         waited_s = sum(one.spent_s(self._began_s) for one in budgets) + now_s - self._began_s
         is_due = witness is None or waited_s >= rule.primary_after or self._is_last_round()
-        if is_due and await source.move(rule, branch_ids):
+        if is_due and await source.move(rule, late):
             if witness is not None:
                 witness.late_until_s = now_s + LATE_S
             raise _Moved

@@ -51,6 +51,8 @@ class Absence(Enum):
 
     DELETED = auto()
     """The horizon covers it, so the server has the write."""
+    DELETED_OR_FOREIGN = auto()
+    """The horizon covers it, but the server may hold other data."""
     FOREIGN = auto()
     """The server holds other data, such as another shard. The write will never arrive."""
     LATE = auto()
@@ -70,7 +72,7 @@ class Witness:
         is_direct: Whether the server that takes the writes of the connection serves its reads too.
     """
 
-    __slots__ = ("_request", "foreign", "found", "identity", "is_direct", "late_until_s")
+    __slots__ = ("_request", "foreign", "found", "identity", "is_direct", "late", "late_until_s")
 
     def __init__(self, identity: str = "", *, is_direct: bool = True) -> None:
         self.identity = identity
@@ -78,7 +80,9 @@ class Witness:
         self.found: set[str] = set()
         """The markers that the server has. Visible data stays visible (V4)."""
         self.foreign: set[str] = set()
-        """The markers that it will never have."""
+        """The markers that it will never have, or that only its horizon covers."""
+        self.late: set[str] = set()
+        """The origins of the writes that it has lacked, although it holds their data."""
         self.late_until_s = 0.0
         """Until then, reads go to the primary without another look."""
         self._request: object = None
@@ -87,7 +91,7 @@ class Witness:
         """Forgets what the server has shown to another request."""
         if self._request is not session.identity:
             self._request, self.late_until_s = session.identity, 0.0
-            self.found, self.foreign = set(), set()
+            self.found, self.foreign, self.late = set(), set(), set()
 
 
 class Snapshot:
@@ -125,5 +129,6 @@ class Source:
     """Gets a rule and the origin of each missing marker. It may leave markers to `origin`."""
     hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
-    move: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
-    """Chooses a primary with these markers for the read. False: the process knows none."""
+    move: Callable[[Any, Mapping[str, str]], Awaitable[bool]] | None = None
+    """Gets a rule and the origin of each late marker, and chooses a primary that has them for the
+    read. False: the process knows none."""

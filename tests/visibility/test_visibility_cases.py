@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from visibility_deployment import RULES, Deployment
+from visibility_deployment import RULES, Deployment, released
 from visibility_world import HOUR
 
 WAITS = replace(RULES["shop"], timeout=0.05)
@@ -48,3 +48,28 @@ async def test_a_write_does_not_replace_an_old_marker_of_another_shard(site):
     assert not await site.is_refused(task, site.first.primary)
     await site.write(task, site.first)
     assert await site.is_refused(task, site.second.replica)
+
+
+async def test_a_read_does_not_move_for_a_write_whose_shard_is_not_known(site):
+    await site.write(site.page, site.second)
+    task = site.message(site.page, through=released)
+    assert (await site.world.query(task, site.first.replica, MOVES))[0].shard is site.first
+
+
+async def test_a_read_does_not_move_to_another_shard_whose_horizon_covers_the_write(site):
+    await site.write(site.page, site.first)
+    for shard in site.world.shards:
+        site.delete_markers_later(shard)
+    read = await site.world.query(site.message(site.page), site.first.replica, MOVES)
+    assert read == (site.first.primary, "read")
+
+
+async def test_reads_that_have_moved_do_not_follow_a_write_to_another_shard(site):
+    await site.write(site.page, site.first)
+    assert await site.world.query(site.page, site.first.replica, MOVES) == (
+        site.first.primary,
+        "read",
+    )
+    await site.write(site.page, site.second, "media")
+    media = replace(MOVES, service="media")
+    assert (await site.world.query(site.page, site.first.replica, media))[0].shard is site.first

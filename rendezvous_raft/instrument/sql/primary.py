@@ -8,7 +8,7 @@ means the same data. `adapters/django.py` and `adapters/sqlalchemy.py` offer the
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -74,13 +74,13 @@ async def choose(
     reach = await aside.catalog.reach(statement, rules, aside.ask)
     chosen = []
 
-    async def move(rule: Rule, branch_ids: Sequence[str]) -> bool:
+    async def move(rule: Rule, late: Mapping[str, str]) -> bool:
         if reach.written or (settings := await lookout.settings()) is None:
             return False
         for candidate in candidates():
             if time.monotonic() >= owner.unfit_until_s.get(candidate.key, 0.0):
                 async with AsyncExitStack() as trial:
-                    target = await _try(owner, candidate, trial, settings, (rule, branch_ids))
+                    target = await _try(owner, candidate, trial, settings, (rule, late))
                     if target is not None:
                         chosen.append(target)
                         stack.push_async_exit(trial.pop_all())
@@ -109,7 +109,7 @@ async def _try(
     candidate: Candidate,
     stack: AsyncExitStack,
     settings: object,
-    markers: tuple[Rule, Sequence[str]],
+    markers: tuple[Rule, Mapping[str, str]],
 ) -> Any:
     """Returns the target of a candidate if the read can go there."""
     try:
@@ -124,7 +124,7 @@ async def _try(
         return None
     lookout, tracked = Lookout.on(owner, link), owner.tracked(link)
     aside = Aside(link, tracked.state, owner.catalog(link.dialect, tracked.address))
-    rule, branch_ids = markers
+    rule, late = markers
     if not (rule.serves(tracked.address.server) and (await lookout.identify()).identity):
         owner.unfit_until_s[candidate.key] = time.monotonic() + UNFIT_S
         return None
@@ -132,4 +132,4 @@ async def _try(
         return None
     source = lookout.source(None)
     is_same = await lookout.settings() == settings
-    return target if is_same and await owner.reader.has_markers(rule, source, branch_ids) else None
+    return target if is_same and await owner.reader.has_markers(rule, source, late) else None
