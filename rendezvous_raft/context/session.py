@@ -518,10 +518,10 @@ class Session:
         for branch_id in context.unacknowledged:
             if branch_id in progress.markers:
                 continue
-            is_placeholder = branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
-            if not (is_placeholder and lineage):  # a lineage covers what a placeholder stands for
-                prefix = "" if is_placeholder else split(branch_id)[0]
-                progress.unnamed[prefix or ANY_SERVICE] = None
+            if not is_placeholder(branch_id):
+                progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
+            elif lineage is None:  # a lineage covers what a placeholder stands for
+                progress.unnamed[ANY_SERVICE] = None
 
     def _fold(self, revision: int, cluster_identity: str) -> bool:
         """Returns False if the revision belongs to another cluster than the context."""
@@ -534,6 +534,11 @@ class Session:
             progress.min_revision = min(revision, REVISION_MAX)
         progress.others_revision = max(progress.others_revision, min(revision, REVISION_MAX))
         return True
+
+
+def is_placeholder(branch_id: str) -> bool:
+    """Returns whether a branch stands for others, for which a context had no room."""
+    return branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
 
 
 def _foreign_branch(cluster_identity: str) -> str:

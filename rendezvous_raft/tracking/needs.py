@@ -15,6 +15,7 @@ from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, LOST, Session, use_session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
+from rendezvous_raft.context.session import is_placeholder
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -108,7 +109,11 @@ class Needs:
         self._has_unnamed = bool(unnamed) and not {prefix, *_ANY}.isdisjoint(unnamed)
         self._required = frozenset(session.unacknowledged).difference(named) if unnamed else _NONE
         # Until a registration is acknowledged, the context lists the id of every write.
-        is_listed = session.min_revision <= FIRST_REVISION and _ANY.isdisjoint(unnamed)
+        is_listed = (
+            session.min_revision <= FIRST_REVISION
+            and _ANY.isdisjoint(unnamed)
+            and not any(map(is_placeholder, self._required))
+        )
         self.is_complete = not self._has_unnamed or is_listed
         """Whether the context names all writes that it knows of."""
         if cluster is None and unnamed and not self.is_complete:

@@ -73,3 +73,11 @@ async def test_reads_that_have_moved_do_not_follow_a_write_to_another_shard(site
     await site.write(site.page, site.second, "media")
     media = replace(MOVES, service="media")
     assert (await site.world.query(site.page, site.first.replica, media))[0].shard is site.first
+
+
+async def test_a_write_that_a_full_context_has_left_out_is_not_forgotten(site):
+    await site.write(site.page, site.first)
+    task = site.message(site.page, through=released)
+    for _ in range(16):
+        await site.world.begin(task, site.first, "media")
+    assert await site.is_refused(site.message(task, host=2), site.first.replica)
