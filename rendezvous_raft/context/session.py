@@ -75,6 +75,7 @@ class _Progress:
         "summary",
         "unnamed",
         "unneeded",
+        "unsent",
     )
 
     def __init__(self, *, is_new: bool) -> None:
@@ -106,6 +107,8 @@ class _Progress:
         self.replaced: tuple[str, ...] = ()
         self.unneeded: dict[str, None] = {}
         """Markers that the request has dropped while their registration is still in flight."""
+        self.unsent: set[str] = set()
+        """The markers that the request has named since its context was last taken."""
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
         self.exports = 0
@@ -196,6 +199,7 @@ class Session:
         with progress.lock:
             progress.is_private = False
             progress.exports += 1
+            progress.unsent.clear()
             context = RendezvousContext(
                 self.request_id,
                 self.zone,
@@ -260,6 +264,7 @@ class Session:
         progress = self._progress
         with progress.lock:
             progress.markers[branch_id] = origin
+            progress.unsent.add(branch_id)
             progress.registrations[branch_id] = 1
             progress.has_writes = True
             if is_registered:
@@ -277,10 +282,15 @@ class Session:
         progress = self._progress
         with progress.lock:
             for branch_id in branch_ids:
+                progress.unsent.discard(branch_id)
                 if progress.markers.pop(branch_id, None) is not None and not keeps_branches:
                     progress.registrations.pop(branch_id, None)
                     if progress.own.pop(branch_id, False) is None:
                         progress.unneeded[branch_id] = None
+
+    def is_unsent(self, branch_id: str) -> bool:
+        """Returns whether the request names a marker that no other context can name."""
+        return branch_id in self._progress.unsent
 
     def note_replaced(self, branch_ids: Iterable[str]) -> None:
         """Notes markers that others may still name, although the request names a later one."""

@@ -255,9 +255,9 @@ class Write:
         for _, branch_id in self.markers:
             ledger.end(branch_id, identity, is_marked=is_marked)
         for session, branch_id, rule in self._replaces:
-            session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
-            if session is not self.session or not session.is_private:
+            if not session.is_unsent(branch_id):
                 self.session.note_replaced([branch_id])
+            session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
         return True
 

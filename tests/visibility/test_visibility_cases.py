@@ -81,3 +81,12 @@ async def test_a_write_that_a_full_context_has_left_out_is_not_forgotten(site):
     for _ in range(16):
         await site.world.begin(task, site.first, "media")
     assert await site.is_refused(site.message(task, host=2), site.first.replica)
+
+
+async def test_a_caller_drops_the_markers_that_a_service_with_many_writes_has_replaced(site):
+    for _ in range(10):
+        callee = site.message(site.page)
+        for _ in range(20):
+            await site.write(callee, site.first)
+        site.world.respond(callee, site.page)
+    assert len(site.page.session.markers) == 1
