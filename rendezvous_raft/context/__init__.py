@@ -190,7 +190,10 @@ def prepare_switch() -> Callable[[Session | None], None]:
         def follow(session: Session | None) -> None:
             if session is not None and session is not current:
                 current.learn(session.context)
-                current.follow(session.earlier.sessions if session.earlier else [session])
+                earlier = session.earlier  # with a patience, it is a cookie and not a batch
+                current.follow(
+                    earlier.sessions if earlier and earlier.patience_s is None else [session]
+                )
 
         return follow
     switch = _Switch(current, outer)

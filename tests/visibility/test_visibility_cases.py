@@ -8,6 +8,9 @@ import pytest
 from visibility_deployment import RULES, Deployment, released
 from visibility_world import HOUR
 
+from rendezvous_raft.context import RendezvousContext, Session, prepare_switch
+from rendezvous_raft.context.lineage import Lineage
+
 WAITS = replace(RULES["shop"], timeout=0.05)
 MOVES = replace(WAITS, when_late="primary")
 
@@ -90,3 +93,13 @@ async def test_a_caller_drops_the_markers_that_a_service_with_many_writes_has_re
             await site.write(callee, site.first)
         site.world.respond(callee, site.page)
     assert len(site.page.session.markers) == 1
+
+
+async def test_a_request_waits_for_a_polled_message_that_has_the_markers_of_a_cookie(site):
+    await site.write(site.page, site.first)
+    markers = tuple(site.page.session.markers.items())
+    lineage = Lineage(markers, earlier=(("media-1", "p..."),))
+    poller = site.world.visit(site.processes[1])
+    with site.world.within(poller):
+        prepare_switch()(Session(RendezvousContext("message", lineage=lineage)))
+    assert await site.is_refused(poller, site.first.replica)
