@@ -509,7 +509,11 @@ class Session:
             for one in reversed(progress.earlier.sessions):
                 earlier += one.markers.items()
         has_only_read = progress.min_revision > FIRST_REVISION and not progress.unnamed
-        if not (progress.markers or earlier or has_only_read or UNREPORTED in progress.unnamed):
+        has_no_sign = progress.min_revision <= FIRST_REVISION and not progress.registrations
+        is_hidden = UNREPORTED in progress.unnamed or (
+            has_no_sign and ANY_SERVICE in progress.unnamed
+        )
+        if not (progress.markers or earlier or has_only_read or is_hidden):
             return None
         markers = tuple(progress.markers.items())
         return Lineage(markers, tuple(progress.unnamed), tuple(earlier), progress.replaced)

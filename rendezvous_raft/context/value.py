@@ -214,13 +214,14 @@ def _merged(found: list[RendezvousContext | None]) -> RendezvousContext | None:
     revisions = [one.min_revision for one in contexts]
     unknown = Lineage(unnamed=(ANY_SERVICE,))
     lineages = [one.lineage or unknown for one in contexts if one.lineage or has_writes(one)]
+    loses_revision = max(revisions) > FIRST_REVISION and not all(revisions)
     merged = RendezvousContext(
         requests.pop(),
         contexts[-1].zone,
         max(revisions) if all(revisions) else 0,  # without a revision, a wait asks the leader
         tuple(dict.fromkeys(branch for one in contexts for branch in one.unacknowledged)),
         max(clusters, default=""),
-        Lineage.union(lineages) if any(one.lineage for one in contexts) else None,
+        Lineage.union(lineages) if loses_revision or any(one.lineage for one in contexts) else None,
     )
     return merged if merged.fits else None
 

@@ -103,3 +103,10 @@ async def test_a_request_waits_for_a_polled_message_that_has_the_markers_of_a_co
     with site.world.within(poller):
         prepare_switch()(Session(RendezvousContext("message", lineage=lineage)))
     assert await site.is_refused(poller, site.first.replica)
+
+
+async def test_a_header_without_a_revision_does_not_hide_the_writes_of_a_released_sdk(site):
+    headers = [("rendezvous-context", "1;r=order"), ("rendezvous-context", "1;r=order;v=7")]
+    callee = site.world.receive(site.processes[1], headers)
+    assert await site.is_refused(callee, site.first.replica)
+    assert await site.is_refused(site.message(callee, host=2), site.first.replica)
