@@ -21,6 +21,8 @@ from typing import Literal, Self
 from pydantic import TypeAdapter
 
 FOLDER = "history"
+WEBSITE = "website"
+"""The name of a workload, and the `store` of its events."""
 
 
 class Outcome(enum.StrEnum):
@@ -57,7 +59,7 @@ class Started(Event):
     scenario: str
     seed: int
     nodes: int
-    workloads: Sequence[Literal["api", "social", "scaling"]]
+    workloads: Sequence[Literal["api", "social", "website", "scaling"]]
     command: str
     """The command that repeats the run."""
     wall_s: float = field(default_factory=time.time)
@@ -212,7 +214,7 @@ class Violated(Event):
     description: str
 
 
-# The workload `social`
+# The workloads `social` and `website`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -243,6 +245,13 @@ class Read(Event):
     """Whether the wait began after `Healed`, when the datastores had caught up."""
     detail: str = ""
     """The request id, the error of the wait, or whatever else helps to explain a violation."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failed(Event):
+    """A request to the website has ended with an error."""
+
+    detail: str
 
 
 # The files

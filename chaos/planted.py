@@ -129,6 +129,35 @@ BUGS = {
         workload="social",
         faults=("block-writes",),
     ),
+    "read-trusts-process": Bug(
+        summary="a process does not look for its own writes, on whichever server it reads",
+        file="tracking/reads.py",
+        right="rest = [one for one in wanted if one not in self.found]",
+        wrong="rest = [one for one in wanted if not (one in self.found or ledger.server_of(one))]",
+        shows_as=("stale read",),
+        workload="website",
+        faults=("stop-replica",),
+    ),
+    "outage-skips-markers": Bug(
+        summary="a read that no node answers ignores the markers in its context",
+        file="tracking/needs.py",
+        right="        wanted.update(self._named)\n",
+        wrong="        wanted.update({} if self.error else self._named)\n",
+        shows_as=("stale read",),
+        workload="website",
+        faults=("stop-cluster",),
+    ),
+    "outage-fails-request": Bug(
+        summary="a read that no node answers fails, although it has found its markers",
+        file="tracking/reads.py",
+        right="            reason = evidence.reason_of(error)\n",
+        wrong="            reason = evidence.reason_of(error)\n"
+        "            if error is needs.error:\n"
+        "                raise error\n",
+        shows_as=("failed request",),
+        workload="website",
+        faults=("stop-cluster",),
+    ),
     "monitor-gives-up": Bug(
         summary="a branch counts as visible after two seconds of probes",
         file="monitor/prober.py",

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from chaos.history import Event, Outcome, Read, Written
+from chaos.history import WEBSITE, Event, Outcome, Read, Written
 from chaos.ledger import Violations
 from chaos.waits import utc
 
@@ -28,7 +28,8 @@ class Reads:
     """Judges each read of a history, and counts those that could have been wrong.
 
     `failovers` has the start and end of each fault in which a datastore may lose writes.
-    `wall_offset_s` is the wall clock minus the monotonic clock.
+    `wall_offset_s` is the wall clock minus the monotonic clock. `of_website` chooses between the
+    writes of that workload and all others.
     """
 
     def __init__(
@@ -36,8 +37,11 @@ class Reads:
         events: Sequence[Event],
         failovers: Sequence[tuple[float, float]],
         wall_offset_s: float,
+        *,
+        of_website: bool = False,
     ) -> None:
-        self._writes = {(e.store, e.key): e for e in events if isinstance(e, Written)}
+        writes = (e for e in events if isinstance(e, Written))
+        self._writes = {(e.store, e.key): e for e in writes if (e.store == WEBSITE) == of_website}
         self._arrived = {(e.store, e.key) for e in events if isinstance(e, Read) and e.copies}
         self._failovers = failovers
         self._offset_s = wall_offset_s

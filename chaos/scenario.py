@@ -27,7 +27,7 @@ def _compatible(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-Name = Literal["api", "social", "scaling"]
+Name = Literal["api", "social", "website", "scaling"]
 Seconds = Annotated[float, Field(ge=0, le=3_600)]
 Range = Annotated[tuple[Seconds, Seconds], AfterValidator(_ascending)]
 
@@ -58,6 +58,10 @@ class Scenario(BaseModel):
             from chaos.social import SocialWorkload  # noqa: PLC0415 (needs drivers)
 
             found.append(SocialWorkload())
+        if "website" in self.workloads:
+            from chaos.website import WebsiteWorkload  # noqa: PLC0415 (needs drivers)
+
+            found.append(WebsiteWorkload())
         if "scaling" in self.workloads:
             from chaos.scaling import ScalingWorkload  # noqa: PLC0415 (needs drivers)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from chaos import history
-from chaos.history import Event
+from chaos.history import WEBSITE, Event
 from chaos.ledger import Ledger, Violations
 from chaos.reads import Reads
 from chaos.waits import Answers
@@ -23,12 +23,14 @@ DURABLE = "no acknowledged write lost"
 CLOSED = "no closed branch open again"
 ONCE = "one effect for each id"
 LIVE = "every wait for data that arrived ends"
+SERVED = "no web request fails"
 KINDS = {
     FRESH: ("stale read", "false release"),
     DURABLE: ("lost", "diverged"),
     CLOSED: ("reopened", "stale answer"),
     ONCE: ("duplicated", "false failure", "unexpected"),
     LIVE: ("stuck wait", "late release"),
+    SERVED: ("failed request",),
 }
 """The kinds of violations that break each promise."""
 STARVED_SHARE = 1 / 3
@@ -100,8 +102,7 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
     faults = list(_faults(events, run.at_s, last_s))
     replay = _Replay(events, run, faults)
     checks = [check for check in replay.checks() if check.workload in run.workloads]
-    found = replay.ledger.violations, replay.reads.violations
-    violations = Counter(found[0].counts) + Counter(found[1].counts)
+    violations = sum((Counter(one.counts) for one in replay.found), Counter[str]())
 
     failures = [f"{count} x {kind}" for kind, count in violations.items()]
     if finished is not None and finished.broken:
@@ -126,7 +127,7 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
         checks=checks,
         faults=faults,
         violations=dict(violations),
-        descriptions=found[0].descriptions + found[1].descriptions,
+        descriptions=[text for one in replay.found for text in one.descriptions],
         violated_s=sorted(replay.violated_s),
         errors=replay.ledger.errors,
         lost_in_failover=replay.reads.lost_in_failover,
@@ -159,6 +160,9 @@ class _Replay:
         self.ledger = Ledger(clock=lambda: self._now_s)
         self.answers = Answers(self.ledger, sorted(spans + self._stalls), run.wall_s - run.at_s)
         self.reads = Reads(events, failovers, run.wall_s - run.at_s)
+        self.pages = Reads(events, [], run.wall_s - run.at_s, of_website=True)
+        self.found = self.ledger.violations, self.reads.violations, self.pages.violations
+        self._requests = 0
         self.violated_s: set[float] = set()
         self._stored: set[str] = set()
         self._compared = 0
@@ -174,8 +178,8 @@ class _Replay:
                 self.violated_s.add(round(event.at_s - run.at_s, 1))
 
     def checks(self) -> Iterator[Check]:
-        """Yields the checks of both workloads."""
-        ledger, answers, reads = self.ledger, self.answers, self.reads
+        """Yields the checks of all workloads."""
+        ledger, answers = self.ledger, self.answers
 
         def rows(workload: str, found: Violations, *all_: tuple[str, int, str]) -> Iterator[Check]:
             for promise, judged, cases in all_:
@@ -191,14 +195,16 @@ class _Replay:
             (ONCE, ledger.repeated, "writes sent twice"),
             (LIVE, answers.woken_waits, "waits that a close ended"),
         )
-        yield from rows(
-            self._application,
-            reads.violations,
-            (FRESH, reads.granted, "reads after a granted wait"),
-            (DURABLE, reads.acknowledged, "final reads of acknowledged writes"),
-            (ONCE, reads.arrived, "final reads that found data"),
-            (LIVE, reads.arrived, "final waits for data that arrived"),
-        )
+        for workload, reads in ((self._application, self.reads), (WEBSITE, self.pages)):
+            yield from rows(
+                workload,
+                reads.violations,
+                (FRESH, reads.granted, "reads after a granted wait"),
+                (DURABLE, reads.acknowledged, "final reads of acknowledged writes"),
+                (ONCE, reads.arrived, "final reads that found data"),
+                (LIVE, reads.arrived, "final waits for data that arrived"),
+            )
+        yield from rows(WEBSITE, self.pages.violations, (SERVED, self._requests, "visits"))
 
     def gaps(self) -> Iterator[str]:
         """Yields what the history lacks."""
@@ -206,8 +212,8 @@ class _Replay:
             yield self._orphan
         if unread := len(self.ledger.by_request.keys() - self._stored):
             yield f"{unread} requests were not read at the end"
-        if self.reads.unread:
-            yield f"{len(self.reads.unread)} writes of the application were not read at the end"
+        if unread := len(self.reads.unread | self.pages.unread):
+            yield f"{unread} writes of the application were not read at the end"
 
     def starved(self, from_s: float, until_s: float) -> bool:
         """Returns whether the harness stalled for much of the time between two moments."""
@@ -215,9 +221,7 @@ class _Replay:
         return sum(one for one in overlaps if one > 0) > STARVED_SHARE * (until_s - from_s)
 
     def _violations(self) -> int:
-        return sum(self.ledger.violations.counts.values()) + sum(
-            self.reads.violations.counts.values()
-        )
+        return sum(sum(one.counts.values()) for one in self.found)
 
     def _apply(self, event: Event) -> None:
         ledger = self.ledger
@@ -250,6 +254,10 @@ class _Replay:
             ):
                 pass  # the write counts as unread, which makes the run invalid
             case history.Read():
-                self.reads.judge(event)
+                (self.pages if event.store == WEBSITE else self.reads).judge(event)
+            case history.Written():
+                self._requests += event.store == WEBSITE
+            case history.Failed():
+                self.pages.violations.add("failed request", event.detail)
             case _:
                 pass

@@ -13,7 +13,7 @@ from chaos import check, timeline, verdict
 from chaos import history as h
 from chaos.history import History, Outcome, SeenBranch
 from chaos.ledger import Ledger
-from chaos.verdict import CLOSED, DURABLE, FRESH, LIVE, ONCE
+from chaos.verdict import CLOSED, DURABLE, FRESH, LIVE, ONCE, SERVED
 from chaos.waits import Answers
 
 OK = Outcome.ACKNOWLEDGED
@@ -180,6 +180,23 @@ def test_a_bad_history_fails_one_check(case, tmp_path):
 def test_a_time_limit_proves_nothing_if_the_harness_starved(change, began_s, expected):
     stall = h.Stalled(at_s=62, began_s=began_s)
     assert verdict.judge(events(stall=stall, **change)).verdict == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "broken"),
+    [
+        ({}, []),
+        ({"page": replace(GOOD["read"], store=h.WEBSITE, copies=0)}, [FRESH]),
+        ({"error": h.Failed(at_s=8, detail="GET /: 500")}, [SERVED]),
+    ],
+)
+def test_the_website_has_checks_of_its_own(change, broken):
+    visit = {f"{one}2": replace(GOOD[one], store=h.WEBSITE) for one in ("write", "read", "final")}
+    start = {"workloads": ("api", "social", "website")}
+    judged = verdict.judge(events(start=start, **visit, **change))
+    assert judged.verdict == ("fail" if broken else "pass")
+    failed = [(check.workload, check.promise) for check in judged.checks if check.violations]
+    assert failed == [("website", promise) for promise in broken]
 
 
 def test_a_stall_excuses_no_wrong_answer():

@@ -1,0 +1,84 @@
+"""A website on Flask and PostgreSQL. It imports nothing of Rendezvous: `rendezvous run` starts it.
+
+Its arguments are its port, the id of its parent process, and the URLs of a primary and a replica.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+
+import psycopg
+import requests
+from flask import Flask, g, has_request_context, request
+from sqlalchemy import create_engine, text
+from werkzeug.serving import make_server
+
+CALL_TIMEOUT_S = 60.0
+PARENT_POLL_S = 0.5
+
+
+def create_app(primary_url: str, replica_url: str) -> Flask:
+    """Returns the application. It writes to the primary, and sends all reads to the replica."""
+    app = Flask(__name__)
+    primary, replica = (
+        create_engine(url.replace("://", "+psycopg://"), pool_size=10)
+        for url in (primary_url, replica_url)
+    )
+
+    @app.post("/posts/<key>")
+    def write(key: str) -> object:
+        with primary.begin() as connection:
+            connection.execute(text("INSERT INTO posts VALUES (:key, '')"), {"key": key})
+        if not (url := request.args.get("call")):
+            return {}
+        response = requests.get(url, timeout=CALL_TIMEOUT_S)
+        return response.content, response.status_code
+
+    @app.get("/sqlalchemy/<key>")
+    def read_with_sqlalchemy(key: str) -> dict[str, object]:
+        with replica.connect() as connection:
+            found = connection.execute(text("SELECT id FROM posts WHERE id = :key"), {"key": key})
+            return {"copies": len(found.all())}
+
+    @app.get("/psycopg/<key>")
+    def read_with_psycopg(key: str) -> dict[str, object]:
+        with psycopg.connect(replica_url) as connection:
+            began_s = time.monotonic()
+            found = connection.execute("SELECT id FROM posts WHERE id = %s", [key]).fetchall()
+            waited_s = time.monotonic() - began_s
+        return {"copies": len(found), "waited_s": waited_s, "is_counted": "is_counted" in g}
+
+    @app.get("/readyz")
+    @app.get("/statusz")
+    def status() -> dict[str, object]:
+        return {"pid": os.getpid()}
+
+    return app
+
+
+def _note_counted(_: logging.LogRecord) -> bool:
+    """Notes that a read of the current request has gone ahead without evidence."""
+    if has_request_context():
+        g.is_counted = True
+    return True
+
+
+def main() -> None:
+    """Serves requests until the parent process ends."""
+    port, parent, primary_url, replica_url = sys.argv[1:]
+    logging.basicConfig(format="%(asctime)s %(name)s %(message)s")
+    logging.getLogger("werkzeug").setLevel(logging.WARNING)
+    logging.getLogger("rendezvous_raft.client.evidence").addFilter(_note_counted)
+    app = create_app(primary_url, replica_url)
+    server = make_server("127.0.0.1", int(port), app, threaded=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    while os.getppid() == int(parent):
+        time.sleep(PARENT_POLL_S)
+
+
+if __name__ == "__main__":
+    main()
