@@ -389,7 +389,7 @@ class Instrumentor(Patcher):
     def check_rule(cls, rule: Rule, *, standalone: bool) -> None:
         """Raises `InvalidArgument` if a rule does not work with a cluster, or without one."""
         if not standalone and rule.regions is NO_REGIONS:
-            raise InvalidArgument.for_field("regions", "is missing; a cluster needs it")
+            raise InvalidArgument("missing the field regions, which a cluster needs")
         if standalone and not cls.works_standalone:
             cause = "only monitors can tell when a write to this datastore is visible"
             raise InvalidArgument.for_field(rule.service, NEEDS_CLUSTER.format(cause))

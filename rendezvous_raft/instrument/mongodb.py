@@ -249,14 +249,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         assert session is not None  # noqa: S101 - hooks run only within a request
         process = (member.topology_version or {}).get("processId")
         server = f"{member.address} {process} {member.election_id} {markers.database}"
-        # Only the discovery of a replica set makes sure that an address stays with one member.
-        is_direct = not member.replica_set_name or _topology(markers.client) != TOPOLOGY_TYPE.Single
         identity = server if member.is_writable and not is_behind else ""
         witnesses = self._witnesses.setdefault(session, {})
-        key = f"{server} {markers.level} {identity} {is_direct}"
-        return witnesses.get(key) or witnesses.setdefault(
-            key, Witness(identity, is_direct=is_direct)
-        )
+        key = f"{server} {markers.level} {identity}"
+        return witnesses.get(key) or witnesses.setdefault(key, Witness(identity))
 
     def _snapshot(self, session: Any) -> Snapshot:
         is_first = session._starting_transaction or (  # noqa: SLF001

@@ -139,8 +139,11 @@ class Needs:
 
     def blockers(self, absent: Mapping[str, Absence]) -> list[str]:
         """Returns those of the absent branches for which the monitors do not vouch."""
-        closed = self._answer.closed if self._answer else _NONE
-        return [one for one in absent if absent[one] is Absence.LATE or one not in closed]
+        return [one for one in absent if absent[one] is Absence.LATE or not self.is_closed(one)]
+
+    def is_closed(self, branch_id: str) -> bool:
+        """Returns whether the monitors of this region have found a write."""
+        return self._answer is not None and branch_id in self._answer.closed
 
     def has_marker(self, branch_id: str) -> bool:
         """Returns False for a branch that the application closes itself."""
@@ -195,11 +198,11 @@ class Needs:
         session, key = self.session, (self.session.identity, self._rule.service)
         if not self.has_node or LOST in self._required or time.monotonic() < self._again_s:
             return
-        self._again_s = time.monotonic() + AGAIN_S
         known = self._answer = self._asked.answers.get(key)
         is_current = known and session.min_revision and session.others_revision <= known.revision
         if known and is_current and self._required <= known.required and not is_blocked:
             return
+        self._again_s = time.monotonic() + AGAIN_S
         timeout_s = ANSWER_S if self.is_complete else max(left_s, ANSWER_S)
         answer = self._answer = await self._call(self._describe, timeout_s)
         if answer is None or self._cluster is None:
@@ -207,7 +210,8 @@ class Needs:
         if known is not None:
             answer.closed |= known.closed
         is_unchecked = self._rule.service not in self._cluster.known_services
-        if not is_blocked and (self._has_unnamed or is_unchecked):
+        will_wait = is_blocked or answer.needs_wait or not answer.closed.issuperset(answer.others)
+        if not will_wait and (self._has_unnamed or is_unchecked):
             await self.wait(GLANCE_S, continues=True)  # only a wait knows of evicted requests
         if self.error is None:
             self._asked.answers[key] = answer

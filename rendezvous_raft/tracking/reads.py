@@ -51,6 +51,7 @@ RECENT_S = 60.0
 """A read that would rather move does not wait for an older write in a cookie."""
 WARNED_MAX = 1_000
 """Servers of which a process remembers that it has warned."""
+UNWATCHED = "The monitors have found it. If the server is a replica, add it to their endpoints"
 
 _log = logging.getLogger(__name__)
 _moves: Counter[str] = Counter()
@@ -164,7 +165,9 @@ class _Looks:
         self.witness.serve(session)
         snapshot = source.snapshot
         self.in_snapshot = snapshot is not None and snapshot.is_taken
-        self.found = snapshot.covered if snapshot and self.in_snapshot else self.witness.found
+        self.found = self.witness.found if rule.trust_connection else set()
+        if snapshot is not None and self.in_snapshot:
+            self.found = snapshot.covered
         self.has_foreign = False
         self.failure: Exception | None = None
         """Why the last look has failed."""
@@ -391,7 +394,9 @@ class _Read:
         if needs.is_mistaken:
             return needs.error
         # The monitors get one chance, however little time is left.
-        has_chance = needs.has_node and is_blind and not self._has_paused
+        has_chance = (
+            needs.has_node and Absence.LATE not in lacking.values() and not self._has_paused
+        )
         has_time = has_chance or (self._left_s(needs) > 0 and not is_old)
         if has_time and (needs.has_node or can_look or not is_blind):
             return None
@@ -403,7 +408,8 @@ class _Read:
             )
         return DeadlineExceeded(
             f"nothing was read: {source.server} lacks the write {first}, and the request has used"
-            f" up its {self._limit_s(needs):g} s for the writes of {self._rule.service}",
+            f" up its {self._limit_s(needs):g} s for the writes of {self._rule.service}"
+            + (f". {UNWATCHED}" if needs.is_closed(first) else ""),
             details={"evidence": Reason.TIMEOUT.value},
         )
 
@@ -414,9 +420,8 @@ class _Read:
         if unclear := [one for one in lacking if lacking[one] is Absence.UNCLEAR]:
             looks.witness.foreign.update(unclear)
             problem = VisibilityUnknown(
-                f"{source.server} lacks the write {unclear[0]}, which the monitors of"
-                f" {self._rule.service!r} have found. If it is a replica, add it to their"
-                " endpoints. If it has other data, leave it out of `servers` in the rule",
+                f"{source.server} lacks the write {unclear[0]}. {UNWATCHED}. If it has other data,"
+                " leave it out of `servers` in the rule",
                 details={"evidence": Reason.UNWATCHED_SERVER.value},
             )
             self.problems.append((needs, problem))

@@ -103,8 +103,12 @@ def test_a_damaged_foreign_or_old_cookie_is_ignored(browser, rendezvous_server, 
     assert waits(rendezvous_server) == 0
 
 
-def test_an_unreadable_header_does_not_start_a_clean_request(browser):
-    assert browser.get("/", headers={"rendezvous-context": "2;r=r"}).status_code == 500
+@pytest.mark.parametrize("header", ["", "2;r=r", "1;r=", "x" * 3_000])
+def test_a_stray_header_at_the_edge_is_counted_and_keeps_the_cookie(header, browser):
+    browser.post("/")
+    before = Counter(reads_without_evidence())
+    assert browser.get("/", headers={"rendezvous-context": header}).text == "page"
+    assert Counter(reads_without_evidence()) - before == {"context_lost": 1, "cookie": 1}
 
 
 async def test_the_cookie_of_an_asgi_application_joins_its_own(store, rendezvous_server):

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import confluent_kafka
 import pytest
+from plugins.redis_markers import marked
 from redis import Redis
 
 from rendezvous_raft.devcluster.stores.redis import RedisStore
-from rendezvous_raft.markers import marker_key
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ async def environment(redis_server, rendezvous_server, tmp_path):
         with Redis.from_url(url) as replica:
             while not is_over.wait(0.05):
                 for branch_id in rendezvous_server.open_branches("orders"):
-                    if replica.exists(marker_key(branch_id)):
+                    if marked(replica, [branch_id]):
                         rendezvous_server.client().close_branch(branch_id, "us")
 
     tmp_path.joinpath("rules.toml").write_text(RULES, encoding="utf-8")
@@ -97,9 +97,9 @@ def started(environment, *arguments, **options):
 
 
 @pytest.mark.timeout(150)
-@pytest.mark.parametrize("traced", ["", "with OpenTelemetry"])
-async def test_every_reader_sees_the_write(traced, environment):
-    environment["TRACED"] = traced
+@pytest.mark.parametrize(("traced", "standalone"), [("", "true"), ("with OpenTelemetry", "false")])
+async def test_every_reader_sees_the_write(traced, standalone, environment):
+    environment |= {"TRACED": traced, "RENDEZVOUS_STANDALONE": standalone}
     celery = ["-m", "celery", "-q", "-A", "shop", "worker", "-c", "2", "--without-mingle"]
     rq = ["-c", "import shop, rq.cli; rq.cli.main()", "worker", "-q", "-u", environment["BROKER"]]
     parts = ["browser", "threads", "with_confluent", "with_aiokafka", "with_celery", "with_rq"]
@@ -110,5 +110,5 @@ async def test_every_reader_sees_the_write(traced, environment):
     ):
         output, _ = await asyncio.to_thread(shop.communicate, timeout=100)
     seen = json.loads(output)
-    assert len(seen) == 24
+    assert len(seen) == 26
     assert [way for way, is_seen in seen.items() if not is_seen] == []

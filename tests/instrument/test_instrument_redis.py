@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
+from plugins.redis_markers import marked
 
 from rendezvous_raft import (
     DeadlineExceeded,
@@ -39,7 +40,6 @@ from rendezvous_raft.instrument.redis import (
     RedisRule,
 )
 from rendezvous_raft.instrument.redis_commands import NEUTRAL, READS, effects_of
-from rendezvous_raft.markers import marker_key
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.shims.tracking import WRITTEN, WriteTracker
 from rendezvous_raft.testing import TestServer
@@ -109,7 +109,7 @@ def test_writes_become_branches_with_markers(
         assert store.set("other", "x")
     branches = rendezvous_server.open_branches("posts", "eu")
     assert len(branches) == len(rendezvous_server.open_branches()) == 4
-    assert store.exists(*map(marker_key, branches)) == 4
+    assert marked(store, branches) == 4
 
 
 def transactions_of(store: redis.Redis) -> int:
@@ -132,7 +132,7 @@ def test_a_pipeline_stays_as_it_is_and_has_a_branch_for_each_service(
         assert transactions_of(store) == before
     assert len(rendezvous_server.open_branches("posts")) == 1
     (image,) = rendezvous_server.open_branches("images")
-    assert store.get(marker_key(image))
+    assert marked(store, [image])
 
 
 def test_a_read_waits_until_the_write_is_visible(
@@ -195,7 +195,7 @@ async def test_only_a_rejected_transaction_leaves_no_open_branch(
         done, failed = pipeline.execute(raise_on_error=False)
         assert (done, type(failed)) == (True, redis.ResponseError)
         branches = rendezvous_server.open_branches()
-        assert store.exists(*map(marker_key, branches)) == 3
+        assert marked(store, branches) == 3
 
 
 def test_suppressed_calls_and_those_of_a_shim_are_left_alone(
@@ -254,14 +254,14 @@ def test_a_tracked_block_covers_only_its_own_service(
 
 
 async def test_asyncio_does_the_same(
-    async_store: redis.asyncio.Redis, rendezvous_server: TestServer
+    async_store: redis.asyncio.Redis, store: redis.Redis, rendezvous_server: TestServer
 ) -> None:
     async with rendezvous_server.async_client().request():
         assert await async_store.set("post:1", "Hello") is True
         pipeline = async_store.pipeline(transaction=False)
         assert await pipeline.set("post:2", "Hello").set("image:1", "cat").execute() == [True, True]
         (first, second) = rendezvous_server.open_branches("posts", "us")
-        assert await async_store.exists(marker_key(first), marker_key(second)) == 2
+        assert marked(store, [first, second]) == 2
         rendezvous_server.when_blocked(lambda: rendezvous_server.become_visible("posts", "us"))
         assert await async_store.get("post:2") == "Hello"
         with suppress():
@@ -282,7 +282,7 @@ def test_markers_have_the_prefix_of_the_rule(
         with redis.Redis.from_url(redis_server.url) as store, client.request():
             store.set("post:1", "Hello")
             (branch_id,) = rendezvous_server.open_branches("posts")
-            assert store.get(marker_key(branch_id, "own:"))
+            assert marked(store, [branch_id], "own:")
             assert store.xlen("own:stream:posts") == 1
     finally:
         instrumentor.uninstrument()
@@ -422,7 +422,7 @@ def test_a_script_counts_as_a_write_of_its_keys(
         assert store.eval("return redis.call('GET', KEYS[1])", 1, "post:1") == "2"
     branches = rendezvous_server.open_branches("posts")
     assert branches
-    assert store.exists(*map(marker_key, branches)) == len(branches)
+    assert marked(store, branches) == len(branches)
 
 
 @pytest.mark.parametrize(
@@ -534,13 +534,11 @@ def test_an_application_is_instrumented_from_outside(
 
 def test_a_read_does_not_repeat_a_wait(store: redis.Redis, rendezvous_server: TestServer) -> None:
     def waits(*keys: str) -> int:
-        """Returns how many waits these reads need."""
+        """Returns how many of these reads ask the node for the branches of their service."""
         before = len(rendezvous_server.calls)
         for key in keys:
             store.get(key)
-        calls = rendezvous_server.calls[before:]
-        assert {call.method for call in calls} <= {"wait_request"}
-        return len(calls)
+        return [call.method for call in rendezvous_server.calls[before:]].count("describe_request")
 
     client = rendezvous_server.client("us")
     with client.request() as request:
@@ -550,7 +548,7 @@ def test_a_read_does_not_repeat_a_wait(store: redis.Redis, rendezvous_server: Te
         assert waits("image:1", "post:1", "image:2") == 1
         client.register_branch("posts", regions=["us"])
         rendezvous_server.when_blocked(lambda: rendezvous_server.become_visible("posts"))
-        assert waits("post:1", "post:1") == 1
+        assert waits("post:1", "post:1", "post:1") == 2, "the close has raised the revision"
         with use_context(RendezvousContext(request.request_id, min_revision=1)):
             assert waits("post:1", "post:1") == 1
         session = current_session()

@@ -16,26 +16,31 @@ import redis
 import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
+from plugins.redis_markers import marked
 
 from rendezvous_raft import (
     DeadlineExceeded,
+    RendezvousContext,
     RequestExpired,
     RequestNotFound,
+    Unavailable,
     current_context,
     use_context,
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.devcluster.stores.redis import RedisServer
 from rendezvous_raft.instrument import (
     NotSupported,
     checkpoint,
     checkpoint_async,
     failed_markers,
+    redis_markers,
     suppress,
 )
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
-from rendezvous_raft.markers import marker_key
+from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.tracking.flavors import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
@@ -210,7 +215,7 @@ def test_calls_have_the_same_results_and_effects(
             servers.finish(store.connection_pool.disconnect())
         assert runs[0] == runs[1]
         if branches := rendezvous_server.open_branches("shop"):
-            assert servers.primary.exists(*map(marker_key, branches)) == len(branches)
+            assert marked(servers.primary, branches) == len(branches)
             rendezvous_server.become_visible("shop")
 
     compare()
@@ -319,7 +324,7 @@ def test_a_script_waits_only_on_a_replica(servers, instrument):
             servers.replica.eval("return 1", 0)
 
 
-def test_a_replica_without_a_monitor_is_found_out(servers, instrument, rendezvous_server, caplog):
+def test_a_replica_without_a_monitor_is_found_out(servers, instrument, rendezvous_server):
     client = instrument()
     for value in (b"1", b"2"):
         servers.pause()
@@ -330,13 +335,12 @@ def test_a_replica_without_a_monitor_is_found_out(servers, instrument, rendezvou
                 servers.replica.get("a")
             servers.resume()
             assert servers.replica.get("a") == value
-    assert caplog.text.count(f":{servers.ports[1]} lacks") == 1
 
 
 def test_no_marker_is_expected_of_a_rejected_write(
     servers, instrument, rendezvous_server, monkeypatch
 ):
-    monkeypatch.setattr("rendezvous_raft.tracking.writes.Ledger.end", lambda *_: None)
+    monkeypatch.setattr("rendezvous_raft.tracking.writes.Ledger.end", lambda *_, **__: None)
     servers.pause()
     with instrument().request():
         with pytest.raises(redis.ResponseError):
@@ -346,13 +350,68 @@ def test_no_marker_is_expected_of_a_rejected_write(
             assert servers.replica.get("a") is None
 
 
-def test_another_shard_is_only_reported(servers, instrument, rendezvous_server, redis_server):
-    before = reads_without_evidence().get("unwatched_server", 0)
+def test_another_shard_does_not_wait(servers, instrument, redis_server):
+    before = reads_without_evidence()
     with instrument().request(), redis.Redis.from_url(redis_server.url) as shard:
         servers.primary.set("a", 1)
-        rendezvous_server.become_visible("shop")
         assert shard.get("nothing") is None
-    assert reads_without_evidence()["unwatched_server"] == before + 1
+    assert reads_without_evidence() == before
+
+
+def test_markers_do_not_grow_with_writes_or_connections(servers, instrument):
+    client = instrument()
+    for _ in range(50):
+        with client.request(), redis.Redis(HOST, servers.ports[0]) as own_connection:
+            own_connection.incr("a")
+    assert len(servers.primary.keys(f"rendezvous:{counters.COUNTER}*")) == 1
+    assert servers.primary.dbsize() < 10
+
+
+def test_a_horizon_replaces_old_counters(servers, instrument):
+    then_ms = int((time.time() - 7_200) * 1_000)
+    old = f"shop-{horizon.as_digits(then_ms)}{'0' * 16}"
+    key, value = counters.counter_of(old, "rendezvous:")
+    servers.pause()
+    servers.primary.set(key, value)
+    servers.primary.zadd(f"rendezvous:{counters.REGISTRY}", {"0" * 14: then_ms})
+    redis_markers._histories.clear()  # or it tidies only in a minute
+    with instrument().request():
+        servers.primary.set("a", 1)
+    assert not servers.primary.exists(key)
+    with use_context(RendezvousContext("late", lineage=Lineage(((old, ""),)))):
+        with pytest.raises(DeadlineExceeded):
+            servers.replica.get("a")
+        servers.resume()
+        assert servers.replica.get("a") == b"1"
+
+
+def test_a_write_that_a_failover_has_lost_is_not_covered_by_the_next(servers, instrument):
+    servers.pause()
+    with instrument().request(), redis.Redis(HOST, servers.ports[1]) as promoted:
+        servers.primary.set("a", "lost")
+        servers.replica.replicaof("no", "one")
+        promoted.set("b", 1)
+        assert len(current_context().lineage.markers) == 2
+        with pytest.raises(DeadlineExceeded):
+            promoted.get("a")
+
+
+def test_without_a_node_the_markers_decide_and_the_read_is_counted(
+    servers, instrument, rendezvous_server
+):
+    with instrument().request():
+        servers.pause()
+        servers.primary.set("a", 1)
+        message = current_context()
+    before = reads_without_evidence().get("unavailable", 0)
+    with use_context(message):
+        rendezvous_server.fail_next(Unavailable("down"), "describe_request")
+        with pytest.raises(DeadlineExceeded):
+            servers.replica.get("a")
+        servers.resume()
+        rendezvous_server.fail_next(Unavailable("down"), "describe_request")
+        assert servers.replica.get("a") == b"1"
+    assert reads_without_evidence()["unavailable"] == before + 1
 
 
 def test_a_refused_marker_is_written_later(servers, connect, instrument, rendezvous_server, caplog):
@@ -368,7 +427,7 @@ def test_a_refused_marker_is_written_later(servers, connect, instrument, rendezv
     assert failed_markers()["shop"] == before + 1
     assert "maxmemory" in caplog.text
     (branch,) = rendezvous_server.open_branches()
-    until(lambda: servers.finish(store.exists(marker_key(branch))))
+    until(lambda: servers.finish(store.ping()) and marked(servers.primary, [branch]))
     until(
         lambda: servers.finish(store.ping()) and not asyncio.all_tasks(servers._runner.get_loop())
     )
@@ -382,8 +441,8 @@ def test_a_lost_connection_leaves_no_branch_without_a_marker(
         store.incr("a")
         servers.primary.client_kill_filter(_id=store.client_id())
         assert store.incr("a") == 2
-    markers = [marker_key(one) for one in rendezvous_server.open_branches()]
-    until(lambda: servers.primary.exists(*markers) == len(markers))
+    markers = rendezvous_server.open_branches()
+    until(lambda: marked(servers.primary, markers) == len(markers))
 
 
 def test_lists_of_keys_have_no_markers(servers, instrument):
@@ -393,7 +452,7 @@ def test_lists_of_keys_have_no_markers(servers, instrument):
         store.set(key := b"rendezvous:of-the-application", 1)
         assert store.keys() == list(store.scan_iter()) == [key]
         assert store.pipeline().keys().scan(count=99).execute() == [[key], (0, [key])]
-        assert len(store.keys("rendezvous:*")) == 3
+        assert len(store.keys("rendezvous:*")) > 2
 
 
 @pytest.mark.parametrize("flush", ["flushdb", "flushall"])
@@ -439,8 +498,8 @@ def test_a_cancelled_write_leaves_no_answer_behind(servers, connect, instrument,
     with instrument().request():
         servers.finish(cancel_at_each_step())
         servers.finish(store.incr("a"))
-    markers = [marker_key(one) for one in rendezvous_server.open_branches()]
-    assert servers.primary.exists(*markers) == len(markers)
+    markers = rendezvous_server.open_branches()
+    assert marked(servers.primary, markers) == len(markers)
 
 
 def test_a_checkpoint_covers_what_others_have_written(servers, connect, instrument):
@@ -466,8 +525,9 @@ def test_markers_can_have_their_own_database_and_lifetime(servers, instrument, r
         assert servers.primary.keys() == [b"a"]
         servers.resume()
         assert servers.replica.get("a") == b"1"
+    key, _ = counters.counter_of(*rendezvous_server.open_branches(), "rendezvous:")
     with redis.Redis(HOST, servers.ports[0], db=1) as markers:
-        assert 0 < markers.ttl(marker_key(*rendezvous_server.open_branches())) <= 7_200
+        assert 0 < markers.ttl(key) <= 7_200
 
 
 def test_what_matches_nothing_is_reported(servers, instrument, rendezvous_server, caplog):

@@ -6,6 +6,8 @@ import asyncio
 import time
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from unittest.mock import Mock
 
@@ -22,18 +24,29 @@ from pymongo.read_preferences import SecondaryPreferred
 from pymongo.server_api import ServerApi
 from pymongo.server_type import SERVER_TYPE
 
-from rendezvous_raft import DeadlineExceeded, Unavailable, current_context, use_context
+from rendezvous_raft import (
+    DeadlineExceeded,
+    RendezvousContext,
+    Unavailable,
+    current_context,
+    use_context,
+)
+from rendezvous_raft.context import use_session
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import (
     Rule,
     StaleSnapshot,
     checkpoint_async,
     confirm_writes,
     failed_markers,
+    moved_reads,
     suppress,
 )
+from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
 from rendezvous_raft.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
+from rendezvous_raft.protocol import horizon
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.tracking.flavors import resolved
@@ -261,6 +274,42 @@ class InstrumentationContract:
             members.run(both.close())
         assert set() < set(rendezvous_server.open_branches()) <= members.markers()
 
+    @in_thread
+    def test_standalone_a_late_secondary_sends_reads_to_the_primary(self, servers, members):
+        rule = replace(POSTS, when_late="primary")
+        both = type(members.clients[0])(servers.address("eu"), readPreference="secondary")
+        patches = MongoDbInstrumentor([rule], standalone=True).instrument()
+        before = moved_reads().get("posts", 0)
+        try:
+            with use_session(new_request()):
+                with members.paused():
+                    members.run(both.blog.items.insert_one({"_id": 5}))
+                    message = current_context().encode()
+                    assert members.run(both.blog.items.find_one(5))
+                    with pytest.raises(DeadlineExceeded):  # this client knows no primary
+                        members.run(members.secondary.find_one(5))
+            with use_context(RendezvousContext.decode(message)):
+                assert members.run(both.blog.items.find_one(5))
+        finally:
+            patches.uninstrument()
+            members.run(both.close())
+        assert moved_reads()["posts"] == before + 1
+
+    @synchronous
+    @in_thread
+    def test_a_horizon_replaces_old_markers(self, members, client):
+        markers = members.primary.database[MARKER_TABLE]
+        then = datetime.now(UTC) - timedelta(hours=2)
+        old = f"posts-{horizon.as_digits(int(then.timestamp() * 1_000))}{'0' * 16}"
+        markers.delete_many({"_id": {"$regex": f"^{horizon.HORIZON}"}})
+        markers.insert_one({"_id": old, "at": then})
+        with client.request():
+            members.primary.insert_one({"_id": 5})
+        assert old not in members.markers()
+        members.catch_up()
+        with use_context(RendezvousContext("late", lineage=Lineage(((old, ""),)))):
+            assert members.secondary.find_one(5)
+
     @synchronous
     @in_thread
     def test_a_majority_read_waits_for_an_own_write_that_one_member_has_acknowledged(
@@ -270,7 +319,7 @@ class InstrumentationContract:
         items = members.primary.with_options(read_concern=ReadConcern("majority"))
         with client.request():
             with monkeypatch.context() as patch:
-                patch.setattr("rendezvous_raft.instrument.mongodb._look", lambda *_: [])
+                patch.setattr("rendezvous_raft.instrument.mongodb.Markers.look", lambda *_: [])
                 items.with_options(write_concern=WriteConcern("majority")).insert_one({"_id": 5})
                 assert items.find_one(5)
                 items.insert_one({"_id": 6})  # with an arbiter, the default is w=1

@@ -54,7 +54,8 @@ async def tidy(aside: Aside, rule: Rule) -> None:
         notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
         if not horizon.origin_ids(notes):
             await aside.change(aside.dialect.add_note(schema, horizon.ORIGIN + facts.clock.ulid()))
-            catalog.origins.pop(schema, None)
+            notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
+            catalog.origins[schema] = (await _origin(aside, schema, notes)).text
         if facts.allows_horizon(schema) and await _delete_some(aside, schema, notes):
             catalog.tidy.discard(schema)
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors

@@ -72,6 +72,7 @@ def threads():
 
 
 place, show = app.task(write, name="place"), app.task(read, name="show")
+echo = app.task(lambda key: key, name="echo")
 
 
 @app.task(name="show_all")
@@ -110,6 +111,8 @@ def with_celery():
         "result": lambda: place.delay().get(60),
         "ready": lambda: polled(place.delay(), lambda one: one.ready()).result,
         "wait": lambda: place.delay().wait(60),
+        "end of a chain": lambda: (place.s() | echo.s()).delay().get(60),
+        "group": lambda: celery.group(place.s(), place.s())().get(60)[-1],
     }
     return {**seen, **{name: in_view(partial(read_result, way)) for name, way in results.items()}}
 

@@ -25,6 +25,7 @@ import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.instrument import suppress
@@ -53,6 +54,23 @@ ROUTINES = {
         f"CREATE PROCEDURE settle() BEGIN SELECT 7; {BUMP}; COMMIT; END",
     ],
 }
+
+
+INSERT = "INSERT INTO items VALUES (1, 0)"
+ROWS = [(1, 0)]
+BOTH = ["psycopg", "pymysql"]
+
+
+def using(drivers):
+    return pytest.mark.parametrize("rig", drivers, indirect=True)
+
+
+def is_held(connection, text=READ):
+    try:
+        connection.execute(text)
+    except DeadlineExceeded:
+        return True
+    return False
 
 
 def mysql_options(url):
@@ -157,6 +175,45 @@ class Proxy(ExitStack):
                     other.close()
 
 
+class SplittingProxy(ExitStack):
+    """A stand-in for Pgpool: one connection, whose plain queries go to the replica of PostgreSQL.
+
+    The handshake is that of the primary. It understands only the simple protocol, without TLS.
+    """
+
+    def __init__(self, primary, replica):
+        super().__init__()
+        listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))
+        ports = [urlsplit(one).port for one in (primary, replica)]
+        self.url = primary.replace(str(ports[0]), str(listener.getsockname()[1]))
+        self.url += "?sslmode=disable&gssencmode=disable"
+        (thread := threading.Thread(target=self._serve, args=(listener, ports))).start()
+        self.callback(thread.join)
+
+    def _serve(self, listener, ports):
+        with listener.accept()[0] as client, ExitStack() as stack:
+            servers = [
+                stack.enter_context(socket.create_connection(("127.0.0.1", p))) for p in ports
+            ]
+            message, targets = client.recv(65_536), servers
+            while message and not message.startswith(b"X"):
+                for server in targets:
+                    server.sendall(message)
+                client.sendall([self._answer(server) for server in targets][0])
+                message = client.recv(65_536)
+                text = message[5:].lstrip()
+                is_read = text.startswith(b"SELECT") and b"pg_catalog" not in text
+                is_for_both = text.startswith((b"BEGIN", b"COMMIT", b"ROLLBACK"))
+                targets = servers if is_for_both else [servers[is_read]]
+
+    @staticmethod
+    def _answer(server):
+        answer = b""
+        while answer[-6:-1] != b"Z\0\0\0\5":  # ReadyForQuery
+            answer += server.recv(65_536)
+        return answer
+
+
 class Rig(ExitStack):
     """One driver, a node, and an empty table."""
 
@@ -169,11 +226,12 @@ class Rig(ExitStack):
         self.client = self.node.client("us")
         self._runner = self.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
 
-    def instrument(self, **rule):
+    def instrument(self, *, standalone=False, is_in_driver=False, **rule):
         kind = MysqlInstrumentor if self.servers.is_mysql else PostgresInstrumentor
-        kind = SqlAlchemyInstrumentor if "+" in self.driver else kind
+        kind = SqlAlchemyInstrumentor if "+" in self.driver and not is_in_driver else kind
         rule = SqlRule(**{"service": "shop", "regions": ["us"], "timeout": 0.005} | rule)
-        patches = kind([rule], client=self.client, async_client=self.node.async_client("us"))
+        clients = {"client": self.client, "async_client": self.node.async_client("us")}
+        patches = kind([rule], standalone=standalone, **clients)
         self.callback(patches.instrument().uninstrument)
 
     def done(self, result):

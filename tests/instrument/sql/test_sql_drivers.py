@@ -10,8 +10,6 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
 from urllib.parse import urlsplit
@@ -27,7 +25,20 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from psycopg2.extensions import AsIs
 from sql_programs import MIXED, programs, run
-from sql_rig import BUMP, DRIVERS, MYSQL, POSTGRES, READ, Proxy, Rig, Servers
+from sql_rig import (
+    BOTH,
+    BUMP,
+    DRIVERS,
+    INSERT,
+    MYSQL,
+    POSTGRES,
+    READ,
+    ROWS,
+    Proxy,
+    Rig,
+    is_held,
+    using,
+)
 from sqlalchemy.orm import Session
 
 from rendezvous_raft import DeadlineExceeded, bind_context, current_context, use_context
@@ -37,13 +48,6 @@ from rendezvous_raft.instrument.sql.instrumentors import link_to
 from rendezvous_raft.shims.sql import SqlShim
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with ExitStack() as stack:
-        start = cache(lambda kind: Servers(stack, tmp_path_factory.mktemp("sql"), is_mysql=kind))
-        yield lambda driver: start("mysql" in driver)
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
@@ -70,29 +74,6 @@ def test_calls_do_the_same_and_no_read_is_stale(servers, driver, autocommit):
 
     pair = servers(driver)
     compare()
-
-
-INSERT = "INSERT INTO items VALUES (1, 0)"
-ROWS = [(1, 0)]
-BOTH = ["psycopg", "pymysql"]
-
-
-def using(drivers):
-    return pytest.mark.parametrize("rig", drivers, indirect=True)
-
-
-@pytest.fixture
-def rig(servers, request):
-    with Rig(servers(request.param), request.param) as rig:
-        yield rig
-
-
-def is_held(connection, text=READ):
-    try:
-        connection.execute(text)
-    except DeadlineExceeded:
-        return True
-    return False
 
 
 def assert_tracked(rig, count):
@@ -154,13 +135,16 @@ def test_a_look_in_vain_does_not_fix_the_snapshot(rig):
 
 
 @using(BOTH)
-def test_a_replica_that_no_monitor_watches_is_waited_for_or_reported(rig, caplog):
+def test_a_replica_that_no_monitor_watches_is_waited_for(rig):
     rig.instrument()
+    with rig.client.request():
+        rig.connect().execute(BUMP)  # the first write stores the id of the data
+    rig.catch_up()
     with rig.client.request():
         rig.connect().execute(INSERT)
         rig.close_branches(rig.servers.markers())
-        assert is_held(rig.connect("us")) or rig.servers.is_mysql
-    assert "add it to their endpoints" in caplog.text
+        with pytest.raises(DeadlineExceeded, match="add it to their endpoints"):
+            rig.connect("us").execute(READ)
 
 
 @pytest.mark.parametrize("autocommit", [False, True])

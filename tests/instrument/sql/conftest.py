@@ -1,0 +1,23 @@
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import cache
+
+import pytest
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    from sql_rig import Servers  # the quick tests lack its drivers
+
+    with ExitStack() as stack:
+        start = cache(lambda kind: Servers(stack, tmp_path_factory.mktemp("sql"), is_mysql=kind))
+        yield lambda driver: start("mysql" in driver)
+
+
+@pytest.fixture
+def rig(servers, request):
+    from sql_rig import Rig
+
+    with Rig(servers(request.param), request.param) as rig:
+        yield rig
