@@ -53,6 +53,12 @@ def sent():
     return current_context().encode()
 
 
+def replicate_origin(rig):
+    """Stores the note of the first write. In MySQL, nothing else ties a replica to its primary."""
+    rig.sql(f"INSERT INTO rendezvous_branches (branch_id) VALUES ('{horizon.ORIGIN}{1:026}')")
+    rig.servers.replicate()
+
+
 @using(DRIVERS)
 def test_a_message_waits_for_its_write_without_a_node(rig):
     rig.instrument(standalone=True)
@@ -210,6 +216,7 @@ def test_a_request_has_one_budget_for_all_its_reads(rig, monkeypatch):
 @pytest.mark.parametrize("is_in_driver", [False, True])
 @using(["postgresql+psycopg2", "postgresql+asyncpg", "mysql+pymysql"])
 def test_sqlalchemy_reads_the_primary_while_its_replica_is_late(rig, is_in_driver):
+    replicate_origin(rig)
     rig.instrument(standalone=True, when_late="primary", is_in_driver=is_in_driver)
     autocommit = rig.servers.is_mysql  # its transactions keep their snapshot
     writer, reader = rig.connect(), rig.connect("us", autocommit=autocommit)
@@ -247,6 +254,7 @@ def test_a_read_that_could_mean_something_else_on_the_primary_waits(rig, setting
 
 @using(["psycopg", "psycopg2", *MYSQL])
 def test_django_reads_the_primary_and_never_loads_grpc(rig, tmp_path):
+    replicate_origin(rig)
     (tmp_path / "rendezvous-rules.toml").write_text(
         f"standalone = true\n[[{'mysql' if rig.servers.is_mysql else 'postgres'}]]\n"
         'service = "shop"\nwhen_late = "primary"\n[[receive]]\nstart_requests = true\n'
