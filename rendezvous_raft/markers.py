@@ -95,6 +95,12 @@ MYSQL_SCHEMA = (
   KEY (written_at)
 ) ENGINE=InnoDB""",
     f"ALTER TABLE {MARKER_TABLE} COMMENT = '{HORIZON_COMMENT}'",
+    # Nothing else tells a replica of MySQL from another shard. See `protocol/horizon.py`.
+    f"""INSERT INTO {MARKER_TABLE} (branch_id, written_at)
+SELECT CONCAT('=origin:00', LPAD(CONV(FLOOR(RAND() * 1e15), 10, 32), 10, '0')), '2037-12-31'
+FROM DUAL WHERE NOT EXISTS (
+  SELECT 1 FROM {MARKER_TABLE} WHERE branch_id BETWEEN '=origin:' AND '=origin:~'
+)""",  # noqa: S608
 )
 
 

@@ -55,6 +55,7 @@ class _Progress:
 
     __slots__ = (
         "begun",
+        "changes",
         "cluster_identity",
         "earlier",
         "exports",
@@ -111,7 +112,7 @@ class _Progress:
         """The markers that the request has named since its context was last taken."""
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
-        self.exports = 0
+        self.exports = self.changes = 0
         self.proceeds = False
         self.reads: Any = None
 
@@ -218,6 +219,16 @@ class Session:
         return self._progress.exports
 
     @property
+    def changes(self) -> int:
+        """A number that grows whenever the reads of the request may need more than before."""
+        return self._progress.changes + self._progress.exports
+
+    def note_change(self) -> None:
+        """Notes that reads need more, for example because a transaction has ended."""
+        with self._progress.lock:
+            self._progress.changes += 1
+
+    @property
     def identity(self) -> object:
         """An object that the zones of a request share. The receiver of a message has another."""
         return self._progress
@@ -264,6 +275,7 @@ class Session:
         progress = self._progress
         with progress.lock:
             progress.markers[branch_id] = origin
+            progress.changes += 1
             progress.unsent.add(branch_id)
             progress.registrations[branch_id] = 1
             progress.has_writes = True
@@ -372,6 +384,7 @@ class Session:
         """Sets the requests that this one follows. See `EarlierRequests`."""
         sessions = tuple(sessions)
         self._progress.earlier = EarlierRequests(sessions, patience_s) if sessions else None
+        self.note_change()
 
     def forget_revision(self) -> None:
         """Makes waits ask the leader, because others have written without returning a context."""
@@ -379,6 +392,7 @@ class Session:
         with progress.lock:
             progress.min_revision, progress.is_new, progress.has_writes = 0, False, True
             progress.unnamed[UNREPORTED] = None
+            progress.changes += 1
 
     def fold(self, revision: int, cluster_identity: str = "") -> None:
         """Raises the revision of the request.
@@ -412,6 +426,7 @@ class Session:
                     progress.own[branch_id] = None
                 registrations[branch_id] = registrations.get(branch_id, 0) + 1
                 progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
+                progress.changes += 1
                 if begun is not None:
                     begun[branch_id] = None
             if begun is not None and len(begun) > _UNACKNOWLEDGED_MAX:
@@ -436,6 +451,7 @@ class Session:
         with self._progress.lock:
             self._progress.has_writes |= in_response
             self._progress.registrations[LOST] = 1
+            self._progress.changes += 1
             self._progress.unnamed[ANY_SERVICE] = None
             self._progress.begun = None
 
@@ -477,6 +493,7 @@ class Session:
             self._progress.has_writes = True
             self._progress.begun = None
             self._learn_markers(answer)
+            self._progress.changes += 1
             if not self._fold(answer.min_revision, answer.cluster_identity):
                 branch_ids += (_foreign_branch(answer.cluster_identity),)
             registrations = self._progress.registrations

@@ -134,7 +134,10 @@ class Reader:
         if session is not None and not self.is_idle(session):
             if session.reads is None:
                 session.reads = _Memory()
+            witness = source.witness if source and not source.snapshot else None
             for rule in rules:
+                if witness is not None and witness.is_settled(session, rule.service):
+                    continue
                 read = _Read(session, rule, self._clusters[is_async], is_async=is_async)
                 if source is None:
                     await read.wait_for_monitors()
@@ -281,10 +284,12 @@ class _Read:
     async def wait(self, source: Source) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
         looks, pending = _Looks(self._session, self._rule, source), self._needs
+        changes, has_asked = self._session.changes, False
         for needs in pending:
             if needs.has_node:
                 is_on_primary = looks.is_on_primary(needs.session.markers)
                 if needs.may_have_more(is_on_primary=is_on_primary):
+                    has_asked = True
                     await needs.ask(self._left_s(needs), is_blocked=False)
         try:
             while pending := await self._round(source, looks, pending):
@@ -299,6 +304,11 @@ class _Read:
             for needs in (one for one in self._needs if one not in lacking):
                 source.snapshot.covered.update(needs.wanted(in_snapshot=True))
         self.problems += [(one, doubt) for one in self._needs if (doubt := one.doubt())]
+        is_lasting = self._rule.trust_connection and not (
+            looks.witness.is_pooled or source.snapshot
+        )
+        if is_lasting and not (self.problems or has_asked or self._has_paused):
+            looks.witness.settled[self._rule.service] = changes
         return False
 
     async def wait_for_monitors(self) -> None:

@@ -70,13 +70,15 @@ class Witness:
         identity: What the connection itself has said about its server. It differs after a failover,
             and is never an address. Empty: not known.
         is_direct: Whether the server that takes the writes of the connection serves its reads too.
+        lasts: Whether the connection ends before its server can lose data, as in SQL. What it has
+            found then serves later requests too, such as the next pages of the same browser.
     """
 
-    __slots__ = ("_request", "foreign", "found", "identity", "is_direct", "late", "late_until_s")
-
-    def __init__(self, identity: str = "", *, is_direct: bool = True) -> None:
+    def __init__(self, identity: str = "", *, is_direct: bool = True, lasts: bool = False) -> None:
         self.identity = identity
         self.is_direct = is_direct
+        self.is_pooled = False
+        """Whether each transaction may reach another server. See `Source.hold`."""
         self.found: set[str] = set()
         """The markers that the server has. Visible data stays visible (V4)."""
         self.foreign: set[str] = set()
@@ -85,13 +87,22 @@ class Witness:
         """The origins of the writes that it has lacked, although it holds their data."""
         self.late_until_s = 0.0
         """Until then, reads go to the primary without another look."""
+        self.settled: dict[str, int] = {}
+        """For each service, the `Session.changes` at which a read has had all its evidence."""
+        self._lasts = lasts
         self._request: object = None
+
+    def is_settled(self, session: Session, service: str) -> bool:
+        """Returns whether a read needs nothing that an earlier one has not shown."""
+        return self._request is session.identity and self.settled.get(service) == session.changes
 
     def serve(self, session: Session) -> None:
         """Forgets what the server has shown to another request."""
         if self._request is not session.identity:
             self._request, self.late_until_s = session.identity, 0.0
-            self.found, self.foreign, self.late = set(), set(), set()
+            if not self._lasts or len(self.found) > LOOK_MAX or self.foreign:
+                self.found = set()
+            self.foreign, self.late, self.settled = set(), set(), {}
 
 
 class Snapshot:

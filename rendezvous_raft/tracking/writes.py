@@ -166,6 +166,7 @@ class Write:
         """
         for _, branch_id in () if self._has_ended else self.markers:
             ledger.end(branch_id, self._identity if is_committed else _NOWHERE, is_marked=False)
+        self.session.note_change()
 
     def rolled_back(self) -> None:
         """Notes that nothing was written."""
@@ -259,6 +260,7 @@ class Write:
                 self.session.note_replaced([branch_id])
             session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
+        self.session.note_change()
         return True
 
 

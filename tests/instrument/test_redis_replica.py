@@ -378,7 +378,9 @@ def test_a_horizon_replaces_old_counters(servers, instrument):
     with instrument().request():
         servers.primary.set("a", 1)
     assert not servers.primary.exists(key)
-    with use_context(RendezvousContext("late", lineage=Lineage(((old, ""),)))):
+    with use_context(
+        RendezvousContext("late", unacknowledged=(old,), lineage=Lineage(((old, ""),)))
+    ):
         with pytest.raises(DeadlineExceeded):
             servers.replica.get("a")
         servers.resume()

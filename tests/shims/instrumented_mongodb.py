@@ -281,13 +281,12 @@ class InstrumentationContract:
         patches = MongoDbInstrumentor([rule], standalone=True).instrument()
         before = moved_reads().get("posts", 0)
         try:
-            with use_session(new_request()):
-                with members.paused():
-                    members.run(both.blog.items.insert_one({"_id": 5}))
-                    message = current_context().encode()
-                    assert members.run(both.blog.items.find_one(5))
-                    with pytest.raises(DeadlineExceeded):  # this client knows no primary
-                        members.run(members.secondary.find_one(5))
+            with members.paused(), use_session(new_request()):
+                members.run(both.blog.items.insert_one({"_id": 5}))
+                message = current_context().encode()
+                assert members.run(both.blog.items.find_one(5))
+                with pytest.raises(DeadlineExceeded):  # this client knows no primary
+                    members.run(members.secondary.find_one(5))
             with use_context(RendezvousContext.decode(message)):
                 assert members.run(both.blog.items.find_one(5))
         finally:

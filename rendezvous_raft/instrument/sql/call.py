@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextlib import suppress as ignore
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -60,9 +60,28 @@ class Tracked:
         """The id and the writes of the last transaction that has passed its first phase."""
         self.has_changed = False
         """Whether one of the writes is more than the call of a routine, which may only read."""
+        self.rules: Sequence[Rule] | None = None
+        """Those of its server, if all are for the whole database."""
         self.is_in_call = False
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
         """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
+
+    def is_settled(self, owner: SqlInstrumentor) -> bool:
+        """Returns whether no read on this connection has anything to wait for."""
+        session = current_session()
+        if session is None or owner.reader.is_idle(session):
+            return True
+        witness, rules = self.peer.witness, self.rules
+        return rules is not None and all(witness.is_settled(session, one.service) for one in rules)
+
+    def can_skip(self, owner: SqlInstrumentor, text: str, *, is_mysql: bool) -> bool:
+        """Returns whether a statement with autocommit needs no `Call`. Most queries need none."""
+        state = self.state
+        if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
+            return False
+        return statements.describe(text, is_mysql=is_mysql).is_plain_query and self.is_settled(
+            owner
+        )
 
     def conclude(self, outcome: Outcome, *, is_marked: bool = False) -> None:
         """Ends the writes of a transaction that has ended, or notes that their markers are due."""
@@ -213,6 +232,8 @@ class Call:
         begins_snapshot = Step.BEGIN in statement.steps and "snapshot" in statement.words
         if DATA_STEPS.isdisjoint(statement.steps) and not begins_snapshot:
             return
+        if self.tracked.rules is None:
+            self.tracked.rules = self._owner.whole_rules(self.tracked.address.server)
         if not (rules := self._owner.select(self.tracked.address.server)):
             return
         if begins_snapshot:
@@ -324,6 +345,7 @@ class Call:
             tracked.roll_back(writes if step is Step.ROLLBACK_PREPARED else ())
         elif "use" in statement.words and statement.subject:
             tracked.address = tracked.address._replace(database=statement.subject)
+            tracked.rules = None
             tracked.peer = Peer(
                 has_variables=tracked.peer.has_variables, reopen=tracked.peer.reopen
             )
@@ -381,9 +403,15 @@ def outermost(
     if link.status() is Status.LOST or (tracked := owner.tracked(link)).is_in_call:
         yield
         return
+    is_plain = (
+        isinstance(statement, str)
+        and link.status() in {Status.IDLE, Status.READY}
+        and link.has_autocommit()
+        and tracked.can_skip(owner, statement, is_mysql=link.dialect.is_mysql)
+    )
     tracked.is_in_call = True
     try:
-        with Call(owner, link, statement, **details):
+        with nullcontext() if is_plain else Call(owner, link, statement, **details):
             yield
     finally:
         tracked.is_in_call = False

@@ -93,9 +93,22 @@ class SqlInstrumentor(OrderedInstrumentor):
             self._connections.setdefault(key, Tracked(link))
             weakref.finalize(link.connection, self._forget, key, os.getpid())
         tracked = self._connections[key]
-        if self.pooled and not tracked.peer.is_pooled and tracked.address.server in self.pooled:
-            tracked.peer.is_pooled, tracked.peer.witness.is_direct = True, False
+        if (
+            self.pooled
+            and not tracked.peer.witness.is_pooled
+            and tracked.address.server in self.pooled
+        ):
+            tracked.peer.witness.is_pooled, tracked.peer.witness.is_direct = True, False
         return tracked
+
+    def known(self, connection: object) -> Tracked | None:
+        """Does the same for a connection of a driver that the hooks have seen."""
+        return self._connections.get(id(connection))
+
+    def whole_rules(self, server: str) -> list[Rule] | None:
+        """Returns the rules of a server, or None if one of them has patterns."""
+        rules = [rule for rule in self.rules if rule.serves(server)]
+        return rules if all(rule.is_whole for rule in rules) else None
 
     def closed(self, connection: object) -> None:
         """Notes that a connection has ended. The same object may connect again."""

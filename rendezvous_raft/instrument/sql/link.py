@@ -59,8 +59,7 @@ Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
 class Peer:
     """What a connection has said about its other end. It lasts as long as the socket."""
 
-    witness: Witness = field(default_factory=lambda: Witness(is_direct=False))
-    is_pooled: bool = False
+    witness: Witness = field(default_factory=lambda: Witness(is_direct=False, lasts=True))
     found_in: object = None
     """Behind a pooler: the `State.snapshot` of the transaction in which the witness has looked."""
     settings: Rows | None = None

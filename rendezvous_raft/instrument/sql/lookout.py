@@ -70,7 +70,7 @@ class Lookout:
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
         """Returns the connection as `tracking` needs it. `functions` are further fields."""
         peer, state = self._tracked.peer, self._tracked.state
-        if peer.is_pooled and state.is_open and peer.found_in is not state.snapshot:
+        if peer.witness.is_pooled and state.is_open and peer.found_in is not state.snapshot:
             peer.witness.found.clear()
             peer.found_in = state.snapshot
         server, origin = self._tracked.address.server, self._aside.origin
@@ -96,7 +96,7 @@ class Lookout:
     async def identify(self) -> Witness:
         """Returns the witness of the connection, which knows its server if that is a primary."""
         peer = self._tracked.peer
-        if not peer.witness.identity or peer.is_pooled:  # a pooler outlasts a failover
+        if not peer.witness.identity or peer.witness.is_pooled:  # a pooler outlasts a failover
             peer.witness.identity = ""
             if rows := await self._aside.ask(self._link.dialect.identify):
                 peer.witness.identity = rows[0][1]
@@ -130,16 +130,16 @@ class Lookout:
         if self._link.backend() not in {None, int(backend)}:
             self._owner.pooled.add(address.server)
         if address.server in self._owner.pooled:
-            if not peer.is_pooled:
+            if not peer.witness.is_pooled:
                 peer.found_in = self._tracked.state.snapshot
-            peer.is_pooled, peer.witness.is_direct = True, False
+            peer.witness.is_pooled, peer.witness.is_direct = True, False
         elif not self._tracked.state.is_open:  # a proxy sends whole transactions to the primary
             peer.witness.is_direct = True
 
     async def _hold(self, rule: Rule, branch_ids: Sequence[str]) -> bool:
         """See `Source.hold`. Repeats the look in the transaction of the read."""
         link, peer, state = self._link, self._tracked.peer, self._tracked.state
-        if not peer.is_pooled or state.is_open or self.is_wrapped:
+        if not peer.witness.is_pooled or state.is_open or self.is_wrapped:
             return True
         has_autocommit = link.has_autocommit()
         if (has_autocommit and self._is_lazy) or not self._aside.is_free():

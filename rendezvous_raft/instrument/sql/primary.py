@@ -40,10 +40,12 @@ class Candidate:
     """Yields a connection, and what the adapter needs to send the read there."""
 
 
-def may_move(owner: SqlInstrumentor) -> bool:
-    """Returns whether the current request may have to wait. It is quicker than `choose`."""
+def may_move(owner: SqlInstrumentor, connection: object = None) -> bool:
+    """Returns whether a read on a connection may have to wait. It is quicker than `choose`."""
     session = current_session()
-    return not (session is None or is_suppressed() or owner.reader.is_idle(session))
+    if session is None or owner.reader.is_idle(session) or is_suppressed():
+        return False
+    return (tracked := owner.known(connection)) is None or not tracked.is_settled(owner)
 
 
 async def choose(

@@ -62,6 +62,8 @@ class Statement:
     """The database of USE, or the id of a prepared transaction."""
     sets_variable: bool = False
     """Whether it may leave something in the connection that only the application knows about."""
+    is_plain_query: bool = False
+    """Whether it is one query that can do nothing but read."""
 
     @property
     def only_step(self) -> Step | None:
@@ -235,7 +237,8 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     sets_isolation = sets and "isolation" in text.lower()
     names = _names(words), _names(calls - _HARMLESS)
     sets_variable = (sets or "temporary" in words) and bool(_VARIABLE.search(text))
-    return Statement(tuple(steps), reads, *names, sets_isolation, subject, sets_variable)
+    is_plain = steps == [Step.QUERY] and not (names[1] or sets)
+    return Statement(tuple(steps), reads, *names, sets_isolation, subject, sets_variable, is_plain)
 
 
 _SOURCES = _set(

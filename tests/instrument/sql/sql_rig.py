@@ -199,7 +199,8 @@ class SplittingProxy(ExitStack):
             while message and not message.startswith(b"X"):
                 for server in targets:
                     server.sendall(message)
-                client.sendall([self._answer(server) for server in targets][0])
+                first, *_ = [self._answer(server) for server in targets]
+                client.sendall(first)
                 message = client.recv(65_536)
                 text = message[5:].lstrip()
                 is_read = text.startswith(b"SELECT") and b"pg_catalog" not in text

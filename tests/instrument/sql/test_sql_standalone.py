@@ -136,8 +136,9 @@ def test_a_horizon_replaces_old_markers_for_readers_and_monitors(rig):
 @using(BOTH)
 def test_a_released_table_gets_no_horizon(rig):
     schema = MYSQL_SCHEMA if rig.servers.is_mysql else POSTGRES_SCHEMA
-    rig.sql(schema[-1].partition("'")[0] + "''")
-    rig.callback(rig.sql, schema[-1])
+    (comment,) = (one for one in schema if "COMMENT" in one)
+    rig.sql(comment.partition("'")[0] + "''")
+    rig.callback(rig.sql, comment)
     rig.instrument(standalone=True)
     with request():
         rig.connect().execute(INSERT)
@@ -149,7 +150,7 @@ def test_a_released_table_gets_no_horizon(rig):
 @using(["psycopg"])
 def test_another_database_does_not_wait(rig):
     rig.sql("DROP DATABASE IF EXISTS tenant", "CREATE DATABASE tenant")
-    other = rig.connect(url=rig.servers.urls["eu"].replace("/app", "/tenant"))
+    other = rig.connect(url=rig.servers.urls["eu"].rpartition("/")[0] + "/tenant")
     for statement in (*POSTGRES_SCHEMA, "CREATE TABLE items (id int, n int)"):
         other.execute(statement)
     rig.instrument(standalone=True)

@@ -35,8 +35,12 @@ def _execute(owner: SqlInstrumentor, original: Hook, cursor: Any, sql: Any, *res
     if _OWN in vars(cursor):
         _return(cursor)
     database = cursor.db
-    may_move = primary.may_move(owner) and isinstance(sql, str) and not database.needs_rollback
-    if may_move and (link := link_to(database.connection, owner.libraries)) and not link.is_async:
+    may_move = primary.may_move(owner, database.connection) and isinstance(sql, str)
+    if (
+        may_move
+        and not database.needs_rollback
+        and (link := link_to(database.connection, owner.libraries))
+    ):
         candidates = partial(_candidates, owner, cursor)
         # Django keeps its connections, so the stack has nothing to close.
         if moved := run_now(primary.choose(owner, link, sql, candidates, AsyncExitStack())):

@@ -138,7 +138,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
             getattr(psycopg, prefix + name)
             for name in ("Connection", "Cursor", "ServerCursor", "Transaction", "Pipeline")
         )
-        yield cursor, "execute", partial(call, _query)
+        yield cursor, "execute", partial(call, _query) if a else _execute
         yield cursor, "executemany", partial(call, partial(_query, is_many=True))
         yield named, "execute", partial(call, partial(_query, is_lazy=True))
         yield cursor, "stream", stream
@@ -223,6 +223,24 @@ def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLin
     call = Call(owner, link, plan.statement, is_many=plan.is_many, is_lazy=plan.is_lazy)
     # executemany() has a pipeline of its own.
     return None if plan.statement is None and call.tracked.lock.locked() else (call, link, plan)
+
+
+def _execute(
+    owner: SqlInstrumentor, original: Hook, cursor: Any, /, *arguments: Any, **options: Any
+) -> Any:
+    connection = cursor.connection
+    is_plain = (
+        arguments
+        and type(arguments[0]) is str
+        and (tracked := owner.known(connection))
+        and connection.autocommit
+        and connection.pgconn.transaction_status == pq.TransactionStatus.IDLE
+        and not connection._pipeline
+        and tracked.can_skip(owner, arguments[0], is_mysql=False)
+    )
+    if is_plain:
+        return original(cursor, *arguments, **options)
+    return _call(_query, owner, original, cursor, *arguments, **options)
 
 
 def _call(

@@ -1,7 +1,7 @@
 """Sends a query of SQLAlchemy to the primary while its replica is late. See `primary.py`.
 
-The query runs on a connection from the pool of another engine, which returns there at once. Drivers
-have buffered the rows by then. A result that streams stays on its own connection, and waits.
+The query runs on a connection from the pool of another engine, which returns there as soon as the
+rows are fetched. A result that streams stays on its own connection, and waits.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
@@ -14,6 +14,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, NullPool, QueuePool
+from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rendezvous_raft.instrument.instrumentor import Hook
@@ -50,9 +51,15 @@ def _execute(
     candidates, stack = partial(_candidates, owner, connection.engine), AsyncExitStack()
     try:
         moved = run(primary.choose(owner, link, str(arguments[2]), candidates, stack))
-        if moved is not None and not connection.in_transaction():
+        if moved is None:
+            return original(connection, *arguments, **options)
+        if not connection.in_transaction():
             connection._autobegin()  # as its own query would
-        return original(moved or connection, *arguments, **options)
+        result = original(moved, *arguments, **options)
+        if result.returns_rows:
+            result.cursor_strategy = FullyBufferedCursorFetchStrategy(result.cursor)
+            result.cursor.close()
+        return result
     finally:
         run(stack.aclose())
 
