@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 
-from rendezvous_raft.datastores import DATASTORES
+from rendezvous_raft.datastores import DATASTORES, MONITOR_FILE
 from rendezvous_raft.inputs import find_keyword, read_text
 
 EXTRAS = {
@@ -41,14 +41,17 @@ EXTRAS = {
     "watch": "cli",
 }
 """The extra that each command needs."""
+WITHOUT_EXTRAS = {
+    "init": "with --standalone, it needs no further package",
+    "doctor": "for rules with `standalone = true`, it needs no further package",
+}
+"""The commands that need their extra only for a cluster, and what to say about that."""
 ON_FILES = {
     ("cluster", "recover"),
     ("snapshot", "inspect"),
     ("snapshot", "restore"),
 }
 """Subcommands that read the files of a node, and so need the extra `server`."""
-MONITOR_FILE = "rendezvous-monitor.toml"
-"""What `rendezvous doctor` reads by default."""
 CLICK_MIN = (8, 4)
 """The version that the extra `cli` asks for. An application may have installed an older one."""
 OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert", "--tls-key"}
@@ -58,10 +61,11 @@ OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert"
 def main() -> None:
     """Runs the command line."""
     command, arguments = _split(sys.argv[1:])
-    if command == "run" and not _has_click():
-        from rendezvous_raft.cli.launch import run_without_click  # noqa: PLC0415
+    if command in {"run", "init", "doctor"} and not _has_click():
+        from rendezvous_raft.cli import without_click  # noqa: PLC0415
 
-        run_without_click(arguments)
+        if (status := getattr(without_click, command)(arguments)) is not None:
+            sys.exit(status)
     try:
         from rendezvous_raft.cli import app  # noqa: PLC0415 - needs an extra
 
@@ -70,12 +74,12 @@ def main() -> None:
         module = (error.name or "").partition(".")[0]
         if module in {"", "rendezvous_raft"} or module in sys.stdlib_module_names:
             raise
-        sys.exit(_advice(module, _extras(module, command, arguments)))
+        sys.exit(_advice(module, command, _extras(module, command, arguments)))
     except (ImportError, AttributeError, TypeError):
         if _has_click():
             raise
         package = "click {}.{} or newer".format(*CLICK_MIN)
-        sys.exit(_advice(package, _extras("click", command, arguments)))
+        sys.exit(_advice(package, command, _extras("click", command, arguments)))
 
 
 def _split(words: list[str]) -> tuple[str, list[str]]:
@@ -125,12 +129,13 @@ def _kinds_in_settings(arguments: list[str], file: str) -> list[str]:
     return re.findall(r"""(?im)^[^#\n]*?\bkind\s*=\s*["'](\w+)""", text)
 
 
-def _advice(package: str, extras: str) -> str:
+def _advice(package: str, command: str, extras: str) -> str:
     """Returns the error message for a missing package."""
     from rendezvous_raft.installation import install_command  # noqa: PLC0415 - loads slowly
 
+    hint = f"; {WITHOUT_EXTRAS[command]}" if command in WITHOUT_EXTRAS else ""
     return (
-        f"error: this command needs the package {package}, which is not installed\n"
+        f"error: this command needs the package {package}, which is not installed{hint}\n"
         "effect: nothing was changed\n"
         f"next: {install_command(extras)}"
     )

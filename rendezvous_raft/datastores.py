@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 PROBE_GROUP = "rendezvous_probe"
+MONITOR_FILE = "rendezvous-monitor.toml"
+"""The settings of the monitors, which `rendezvous init` writes and `rendezvous doctor` reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

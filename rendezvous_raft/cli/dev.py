@@ -266,8 +266,8 @@ def dev(
 
 def _read_watches(ctx: click.Context, file: Path) -> tuple[dict[str, object], ...]:
     """Returns the `watch` tables of a file. Ends the command if a monitor could not get ready."""
+    from rendezvous_raft.admin.diagnosis import check_access  # noqa: PLC0415
     from rendezvous_raft.cli import monitor  # noqa: PLC0415 - loads slowly
-    from rendezvous_raft.monitor.diagnosis import check_access  # noqa: PLC0415
 
     for name in ("services", "replication_delay_ms"):
         if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:

@@ -1,13 +1,11 @@
 """Starts the application of `rendezvous run`, with only the packages of the SDK.
 
 This command runs in the environment of the application, which may have any version of click, or
-none. Where the other commands cannot run, `run_without_click` reads the options of `run.py`.
+none. Where the other commands cannot run, `without_click.py` reads the options of `run.py`.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
@@ -66,50 +64,8 @@ def launch(command: Sequence[str], rules: Path, settings: Mapping[str, str | Non
         ) from None
 
 
-def run_without_click(arguments: Sequence[str]) -> NoReturn:
-    """Runs `rendezvous run`. The arguments are all words of the command line but these two."""
-    parser = _parser()
-    given = parser.parse_args(arguments)
-    command = given.command[1:] if given.command[:1] == ["--"] else given.command
-    if not command:
-        parser.error("name the command that starts the application")
-    if not given.endpoints.strip(" ,"):
-        parser.error("--endpoints: give at least one HOST:PORT")
-    try:
-        launch(command, given.rules, {name: getattr(given, name) for name in SETTINGS})
-    except NotStarted as error:
-        advice = {"effect": "nothing was changed", "next": error.next_step}
-        if given.output in {"json", "jsonl"}:
-            fields = {"code": "failed", "message": str(error), "definite": True, "details": {}}
-            parser.exit(2, json.dumps({"error": fields | advice}, ensure_ascii=False) + "\n")
-        lines = {"error": str(error), **advice}
-        parser.exit(2, "".join(f"{label}: {text}\n" for label, text in lines.items()))
-
-
 def _startup() -> str:
     spec = find_spec(STARTUP)
     assert spec is not None  # noqa: S101 - for the type checker
     assert spec.origin is not None  # noqa: S101
     return str(Path(spec.origin).parent)
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        "rendezvous run",
-        usage="%(prog)s [OPTIONS] COMMAND...",
-        description="Run an application whose writes are tracked, and whose reads wait.",
-        allow_abbrev=False,
-    )
-    add = parser.add_argument
-    add("--rules", type=Path, help="which data belongs to which service (default: %(default)s)")
-    for name, text in SETTINGS.items():
-        add(f"--{name.replace('_', '-')}", help=text)
-    add("-o", "--output", type=str.lower, help="with json, print errors as JSON")
-    add("--quiet", "--no-color", action="store_true", help="accepted, as by every command")
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="starts the application")
-    parser.set_defaults(
-        rules=os.environ.get("RENDEZVOUS_AUTO_RULES") or "rendezvous-rules.toml",
-        endpoints=os.environ.get("RENDEZVOUS_ENDPOINTS") or DEFAULT_ENDPOINTS,
-        output=os.environ.get("RENDEZVOUS_OUTPUT"),
-    )
-    return parser

@@ -38,9 +38,6 @@ from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig, load_monitor_config
 from rendezvous_raft.types import BranchId
 
-MONITOR_FILE = "rendezvous-monitor.toml"
-"""The settings that `rendezvous init` writes."""
-
 _T = TypeVar("_T")
 
 

@@ -16,7 +16,7 @@ import pytest
 from secured import DAY, until
 
 from rendezvous_raft import AsyncClient, PermissionDenied
-from rendezvous_raft.monitor.diagnosis import Diagnosis, announced_names
+from rendezvous_raft.admin.diagnosis import Diagnosis, announced_names
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.probes.embedded import EmbeddedProbe

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 import tomllib
 from pathlib import Path
 
@@ -62,6 +64,110 @@ def test_a_second_run_adds_and_replaces_nothing():
     assert [watch.service for watch in load_monitor_config(MONITOR).watch] == ["redis", "b"]
 
 
+def rules():
+    return tomllib.loads(RULES.read_text("utf-8"))
+
+
+@pytest.mark.parametrize("words", [("--standalone", ONE), ("--cookie", ONE, TWO)])
+def test_generated_rules_never_fail_a_web_request(words):
+    command("init", *words)
+    assert rules()["standalone"] is (not MONITOR.exists()) is ("--standalone" in words)
+    [receive], _, [rule] = (entries for _, entries in load_rules(RULES))
+    assert (receive.on_timeout, receive.cookie_max_age) == ("proceed", 600)
+    assert receive.browser_cookie() is not None
+    assert (rule.when_late, rule.primary_after) == ("primary", 0)
+    assert (rule.timeout, rule.on_timeout) == (5, "raise")
+    RULES.unlink()
+    command("init", *words)
+    assert rules()["receive"][0]["cookie_fallback_secret"] != receive.cookie_fallback_secret
+
+
+@pytest.mark.parametrize(
+    ("url", "table", "servers"),
+    [
+        ("postgres://app:Zq/@#Zq@127.0.0.1/shop?sslmode=require", "postgres", ["*/shop"]),
+        ("postgresql+psycopg://app:Zq%40@127.0.0.1:6432/shop", "postgres", ["*/shop"]),
+        ("postgis:///a[1]", "postgres", ["*/a[[]1]"]),
+        ("mysql+mysqldb://app:Zq€@127.0.0.1/shop?charset=utf8mb4", "mysql", ["*/shop"]),
+        ("mongodb://app:Zq@127.0.0.1:1,127.0.0.1:2/shop?replicaSet=a", "mongodb", ["*/shop"]),
+        ("rediss://:Zq@127.0.0.1/3", "redis", ["*/3"]),
+    ],
+)
+def test_the_primary_alone_covers_all_replicas(url, table, servers):
+    command("init", "--standalone", url)
+    assert rules()[table][0]["servers"] == servers
+    assert "Zq" not in RULES.read_text()
+
+
+RELEASED = """strict_names = true
+[[receive]]
+start_requests = true
+cookie = false
+[[postgres]]
+service = "shop"
+regions = ["local"]
+servers = ["*/shop"]
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("", ""),
+        ("[[postgres]]", "[[sqlalchemy]]"),
+        ("[[postgres]]", "[[PostgreSQL]]"),
+        ('"shop"', '"orders"\ntimeout = 1'),
+        ("*/shop", "pooler:6432/shop"),
+        ('servers = ["*/shop"]', ""),
+    ],
+)
+def test_released_and_tuned_rules_stay_as_they_are(old, new):
+    RULES.write_text(text := RELEASED.replace(old, new))
+    said = command("init", "--standalone", "postgres://127.0.0.1/shop")
+    assert RULES.read_text() == text
+    for line in ("add `standalone = true` as the first line", "cookie = true", "when_late"):
+        assert line in said
+
+
+def test_tuned_monitors_stay_as_they_are():
+    command("init", ONE, TWO)
+    tuned = MONITOR.read_text().replace(":Zq%2FZq", "monitor:x").replace("primary_url", "#")
+    MONITOR.write_text(tuned)
+    command("init", ONE, TWO)
+    assert MONITOR.read_text() == tuned
+    assert "has other settings" in command("init", ONE, TWO, THREE, status=2)
+
+
+def test_a_directory_moves_to_a_cluster_and_back():
+    def follow(said):
+        number, line = re.search(r"change line (\d+) to `(.*)`", said).groups()
+        lines = RULES.read_text().split("\n")
+        lines[int(number) - 1] = line
+        RULES.write_text("\n".join(lines))
+
+    command("init", "--standalone", "--service", "sessions", ONE)
+    before = RULES.read_text()
+    said = command("init", f"eu={ONE}", f"us={TWO}")
+    assert RULES.read_text() == before
+    assert 'regions = ["eu", "us"]' in said
+    assert 'servers = ["localhost:1/0", ' in said
+    assert {watch.service for watch in load_monitor_config(MONITOR).watch} == {"sessions"}
+    follow(said)
+    assert rules()["standalone"] is False
+    assert "only standalone rules take URLs" in command("doctor", ONE, status=2)
+    follow(command("init", "--standalone", ONE))
+    assert RULES.read_text() == before
+    assert "the rules name no URLs" in command("doctor", status=1)
+
+
+def test_a_missing_driver_is_named(monkeypatch):
+    for module in ("psycopg", "psycopg2", "asyncpg"):
+        monkeypatch.setitem(sys.modules, module, None)
+    said = command("init", "--standalone", "--apply-schema", "postgres://127.0.0.1:1/a", status=1)
+    assert "install psycopg or psycopg2 or asyncpg" in said
+    assert not list(Path().iterdir())
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -79,6 +185,8 @@ def test_a_second_run_adds_and_replaces_nothing():
             marks=pytest.mark.slow,  # the quick part has no asyncpg
         ),
         ([ONE, TWO, "--service", "a\nb"], "control characters"),
+        (["--standalone", ONE, "--service", "a\nb"], "control characters"),
+        (["--standalone", ONE, "--server", TWO], "without a scheme"),
     ],
 )
 def test_a_mistake_is_named_and_nothing_is_written(words, message):

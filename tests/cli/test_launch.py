@@ -1,4 +1,4 @@
-"""`rendezvous run` does the same with our click, with an old one, and without any."""
+"""`run`, and standalone `init` and `doctor`, do the same with our click, an old one, and none."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from pathlib import Path
 import pytest
 
 from rendezvous_raft.__main__ import OPTIONS_WITH_VALUES
-from rendezvous_raft.cli import launch, session
+from rendezvous_raft.cli import launch, session, without_click
 from rendezvous_raft.cli.app import app
+from rendezvous_raft.cli.doctor import doctor
+from rendezvous_raft.cli.init import init
 from rendezvous_raft.cli.run import run
 
 RULES = '[[redis]]\nservice = "posts"\npatterns = ["post:*"]\nregions = ["eu"]\n'
 EXTRAS = ["click", "rich", "pydantic", "structlog", "aiohttp", "cryptography", "msgpack"]
 CLICKS = {
     "ours": "",
+    "alone": f"sys.modules.update(dict.fromkeys({EXTRAS[1:]}))",
     "none": f"sys.modules.update(dict.fromkeys({EXTRAS}))",
     "old": "sys.path.insert(0, 'old')",
 }
@@ -48,8 +51,10 @@ def rendezvous(click: str, *words: str, **variables: str) -> subprocess.Complete
 
 
 def test_both_parsers_have_the_same_options() -> None:
-    options = {name for option in run.params for name in option.opts if name.startswith("-")}
-    assert set(launch._parser()._option_string_actions) == options | {"-h", "--help"}
+    for command in (run, init, doctor):
+        options = {name for one in command.params for name in one.opts if name.startswith("-")}
+        parser = getattr(without_click, f"_{command.name}_parser")()
+        assert set(parser._option_string_actions) == options | {"-h", "--help"}
     assert launch.DEFAULT_ENDPOINTS == session.DEFAULT_ENDPOINTS
     before = {name for option in app.params if not option.is_flag for name in option.opts}
     assert before == OPTIONS_WITH_VALUES
@@ -75,6 +80,37 @@ def test_errors_are_the_same(line: str) -> None:
     assert ours.returncode == bare.returncode == 2
     assert read(ours.stderr) == read(bare.stderr)
     assert "missing" in bare.stderr
+
+
+@pytest.mark.slow
+def test_standalone_commands_print_the_same_without_extras() -> None:
+    url = "redis://:Zq/Zq@127.0.0.1:1"
+    lines = [f"init {url} --standalone", f"-o json doctor {url}", f"init --standalone {url} {url}"]
+    results = []
+    for click in ("alone", "none", "old"):
+        Path("rendezvous-rules.toml").unlink()
+        done = [rendezvous(click, *line.split()) for line in lines]
+        results.append([(one.returncode, one.stdout, one.stderr) for one in done])
+    assert results[0] == results[1] == results[2]
+    created, checked, refused = results[0]
+    assert created[:2] == (0, "file\tchange\nrendezvous-rules.toml\tcreated\n")
+    assert (checked[0], refused[0]) == (1, 2)
+    assert "the server does not answer" in json.loads(checked[1])[-1]["detail"]
+    assert "Zq" not in str(results)
+    assert "with --standalone, it needs no" in rendezvous("none", "init", url, url).stderr
+
+
+@pytest.mark.slow
+def test_a_standalone_application_needs_no_grpc() -> None:
+    Path("rendezvous-rules.toml").unlink()
+    rendezvous("none", "init", "--standalone", "redis://127.0.0.1:1")
+    Path("grpc.py").write_text("raise SystemExit('gRPC was loaded')")
+    program = (
+        "import flask, redis, requests, sys\n"
+        "print('rendezvous_raft.instrument.redis' in sys.modules)"
+    )
+    done = rendezvous("none", "run", sys.executable, "-c", program)
+    assert (done.stdout, done.stderr) == ("True\n", "")
 
 
 def test_other_commands_name_an_old_click() -> None:

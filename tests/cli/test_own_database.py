@@ -14,6 +14,7 @@ from pkgutil import resolve_name
 import pytest
 from click.testing import CliRunner
 
+from rendezvous_raft.admin.databases import DATABASES
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.devcluster.stores.geo import GeoStoreError
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 RULES, MONITOR = Path("rendezvous-rules.toml"), Path("rendezvous-monitor.toml")
 PROGRAM = (sys.executable, "-m", "rendezvous_raft")
+STANDALONE = ("init", "--standalone", "--apply-schema")
 SQL = """
 near, far = (connect(url).cursor() for url in sys.argv[1:])
 write = lambda key: near.execute("INSERT INTO posts VALUES (%s, 'x')", [key])
@@ -134,6 +136,52 @@ async def test_from_two_urls_to_a_protected_application(store, monkeypatch):
         store.link.cut()
         assert await output_of(*application, primary, replica) == "missed"
         assert "the marker has not reached" in await faults()
+
+
+@pytest.mark.parametrize(
+    "store", ["redis", pytest.param("mongodb", marks=pytest.mark.long)], indirect=True
+)
+async def test_from_one_url_to_a_standalone_application(store):
+    primary, replica = urls_of(store)
+    assert "takes no writes" in await command(*STANDALONE, replica, status=1)
+    await command(*STANDALONE, primary)
+    said = await command("doctor", primary, replica)
+    assert [line.split()[0] for line in said.splitlines()[1:]] == ["ok"] * 3
+    application = (sys.executable, "-c", APPLICATION.format(driver=DRIVERS[store.name]))
+    store.link.one_way_s = 0.4
+    assert await output_of(*PROGRAM, "run", *application, primary, replica) == "found"
+    store.link.cut()
+    assert "the marker has not reached" in await faults(primary, replica)
+
+
+@pytest.mark.parametrize("store", ["postgres", "mysql"], indirect=True)
+async def test_each_driver_sets_up_and_checks_a_standalone_application(store, monkeypatch):
+    is_postgres = store.name == "postgres"
+    user = "PASSWORD" if is_postgres else "IDENTIFIED BY"
+    await administer(store, f"CREATE USER app {user} 'Zq/@#Zq'", "GRANT SELECT ON posts TO app")
+    owner = [f"{url}?{OPTIONS[store.name]}" for url in urls_of(store)]
+    urls = [f"{store.name}+driver://app:Zq/@#Zq@{url.split('@')[1]}" for url in owner]
+    comment = "COMMENT ON TABLE {} IS NULL" if is_postgres else "ALTER TABLE {} COMMENT = ''"
+    for driver in ("psycopg", "psycopg2", "asyncpg") if is_postgres else ("pymysql",):
+        monkeypatch.setattr(DATABASES[store.name], "drivers", {driver: driver})
+        await administer(store, "DROP TABLE rendezvous_branches")
+        assert "CREATE TABLE" in await command("init", "--standalone", owner[0])
+        assert "the table rendezvous_branches is missing" in await faults(*owner)
+        assert "takes no writes" in await command(*STANDALONE, owner[1], status=1)
+        await command(*STANDALONE, owner[0])
+        assert "warning" not in await command("doctor", *owner)
+        if is_postgres:  # MySQL keeps the rights of a table that is dropped
+            assert "permission is missing" in await faults(*urls)
+        rights = "INSERT, SELECT" if is_postgres else "INSERT, UPDATE, SELECT"
+        await administer(store, f"GRANT {rights} ON rendezvous_branches TO app")
+        await command(*STANDALONE, urls[0])  # nothing is missing, so it needs no owner
+        assert "URL DELETE on rendezvous_branches" in await command("doctor", *urls)
+    await administer(store, comment.format("rendezvous_branches"))
+    assert "lacks the comment" in await command("doctor", *owner)
+    await command("init", *owner)
+    said = await command("doctor", "-c", str(MONITOR), "--timeout", "1", status=1)
+    assert "lacks the comment" in said
+    assert "they are standalone" in said
 
 
 @pytest.mark.parametrize("store", ["postgres", "mysql"], indirect=True)

@@ -1,4 +1,4 @@
-"""Sends one marker along the path of a write, and says where it stops.
+"""Sends one marker along the path of a write through a cluster, and says where it stops.
 
 The path is: register a branch, write its marker on the primary, see the marker on each replica, and
 have a monitor close the branch. A step that does not depend on a failed one still runs, so that one
@@ -8,16 +8,15 @@ run names all that is missing.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal
 
 from rendezvous_raft import AsyncClient, BranchNotFound, Status
+from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.inputs import suggestion
-from rendezvous_raft.markers import DOCTOR_PREFIX, MARKER_TABLE
+from rendezvous_raft.markers import DOCTOR_PREFIX
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
 from rendezvous_raft.monitor.primaries import OrderedPrimary, Primary, primary_types
@@ -29,46 +28,6 @@ POLL_INTERVAL_S = 0.05
 START_MONITOR = (
     "start one with `rendezvous dev --monitors FILE` or `rendezvous monitor run -c FILE`"
 )
-_CAUSES = (
-    (
-        r"UndefinedTable|\(1146,",
-        f"the table {MARKER_TABLE} is missing",
-        "rendezvous monitor schema --datastore {kind} --apply --endpoint PRIMARY_URL",
-    ),
-    (
-        r"InvalidPassword|InvalidAuthorization|\(1045,|username-password|[Aa]uthenticat",
-        "the login is refused",
-        "correct the user and the password in the URL",
-    ),
-    (
-        r"InsufficientPrivilege|\((1044|1142|1143),|[Nn]o permissions|not authorized|AccessDenied",
-        "a permission is missing",
-        "grant the user of this URL {rights}",
-    ),
-    (r"InvalidCatalogName|\(1049,", "the database does not exist", "correct its name in the URL"),
-    (
-        r"is a replica|read.only|not primary|not master",
-        "the server takes no writes",
-        "give the URL of the primary",
-    ),
-    (
-        r"refused|[Tt]imeout|timed out|Connect call|connecting to|gaierror|\(2003,|no answer",
-        "the server does not answer",
-        "check the host and the port in the URL, and that the server runs",
-    ),
-)
-"""What the errors of the drivers contain, what that means, and what to do."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of one check."""
-
-    result: Literal["ok", "warning", "failed"]
-    subject: str
-    detail: str
-    next: str = ""
-    """What to do about it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,12 +157,7 @@ class Diagnosis:
                 advice = "a running monitor watches other servers; restart it with these settings"
                 return Finding("failed", subject, detail, advice)
             if now() >= deadline:
-                detail = f"the marker has not reached {behind} within {self._timeout_s:g} s"
-                advice = (
-                    "check that the server replicates this database of this primary, with the"
-                    " markers. For a slow replica, raise --timeout"
-                )
-                return Finding("failed", subject, detail, advice)
+                return not_arrived(subject, behind, self._timeout_s)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _wait(self, region: str, subject: str) -> Finding:
@@ -260,8 +214,5 @@ def _explain(subject: str, error: Exception, kind: str, rights: str = "") -> Fin
     """Names the cause of an error. `rights` are those that the call needs, if not a monitor's."""
     text = str(error) or f"no answer within {ANSWER_TIMEOUT_S:g} s"
     rights = rights or primary_types().get(kind, Primary).monitor_rights
-    for pattern, cause, advice in _CAUSES:
-        if re.search(pattern, text):
-            next_step = advice.format(kind=kind, rights=rights)
-            return Finding("failed", subject, f"{cause}: {text}", next_step)
-    return Finding("failed", subject, text)
+    create = f"rendezvous monitor schema --datastore {kind} --apply --endpoint PRIMARY_URL"
+    return explain(subject, text, rights=rights, create=create)

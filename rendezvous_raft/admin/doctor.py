@@ -1,0 +1,190 @@
+"""Compares the rules with the monitors' settings, and tries each service through a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from rendezvous_raft import AsyncClient, RendezvousError
+from rendezvous_raft.admin.databases import DatabaseError, connected
+from rendezvous_raft.admin.diagnosis import Diagnosis, Route, announced_names
+from rendezvous_raft.admin.findings import Finding
+from rendezvous_raft.admin.rules import is_standalone
+from rendezvous_raft.admin.servers import Server
+from rendezvous_raft.admin.standalone import read_rules, without_horizon
+from rendezvous_raft.datastores import DATASTORES
+from rendezvous_raft.inputs import suggestion
+from rendezvous_raft.instrument.automatic import RULES_FILE
+from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.markers import DOCTOR_PREFIX
+from rendezvous_raft.monitor.primaries import OrderedPrimary, primary_types
+from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
+from rendezvous_raft.urls import normalize_url
+
+
+def compare_settings(
+    rules: Path | None, watches: Sequence[WatchConfig], primaries: Sequence[str], region: str | None
+) -> tuple[list[Finding], list[Route]]:
+    """Returns what the settings show without a connection, and the routes to try.
+
+    Args:
+        rules: The rules of the application. None: the usual file, if it exists.
+        watches: What the monitors watch.
+        primaries: Each is `[SERVICE=]URL`, and overrides `primary_url` of the monitors.
+        region: The region of the application, if it is known.
+
+    Raises:
+        ValueError: The URL of a primary is malformed, or does not fit its service.
+    """
+    urls = _primary_urls(watches, primaries)
+    findings, found_rules = _read_rules(rules, watches)
+    routes = list(_routes(found_rules, watches, urls))
+    for route in routes:
+        findings += _compare(route, region)
+    return findings, routes
+
+
+async def try_routes(
+    settings: MonitorConfig, routes: Sequence[Route], timeout_s: float
+) -> list[Finding]:
+    """Sends a marker along each route, and returns the findings."""
+    credentials = settings.tls_files.credentials()
+    async with AsyncClient(settings.endpoints, credentials=credentials) as client:
+        try:
+            announced = await announced_names(client, routes, timeout_s)
+            findings = [Finding("ok", "cluster", f"answers at {', '.join(settings.endpoints)}")]
+        except RendezvousError as error:
+            announced = None
+            advice = "check --endpoints, or start a cluster with `rendezvous dev --monitors FILE`"
+            findings = [Finding("failed", "cluster", error.message, advice)]
+        for route in routes:
+            try:
+                findings += await Diagnosis(route, client, announced, timeout_s).run()
+            except RendezvousError as error:
+                findings.append(Finding("failed", route.service, error.message))
+            findings += await asyncio.to_thread(_check_horizon, route)
+        return findings
+
+
+def _primary_urls(watches: Sequence[WatchConfig], flags: Sequence[str]) -> dict[str, str]:
+    """Returns the URL of each service's primary."""
+    urls = {watch.service: watch.primary_url for watch in watches if watch.primary_url}
+    services = sorted({watch.service for watch in watches})
+    try:
+        for text in flags:
+            named = re.match(r"([^=:]+)=", text)
+            service = named[1] if named else services[0]
+            if service not in services or (len(services) > 1 and not named):
+                raise ValueError(f"give SERVICE=URL, with one of {', '.join(services)}")
+            urls[service] = normalize_url(text[named.end() if named else 0 :])
+    except ValueError as error:
+        raise ValueError(f"--primary: {error}") from None
+    return urls
+
+
+def _read_rules(
+    given: Path | None, watches: Sequence[WatchConfig]
+) -> tuple[list[Finding], list[Rule]]:
+    """Returns what is wrong with the file, and its rules for datastores."""
+    file = given or Path(RULES_FILE)
+    if given is None and not file.exists():
+        return [Finding("warning", "rules", f"there is no {file} for `rendezvous run`")], []
+    findings, rules = read_rules(file)
+    if any(one.result == "failed" for one in findings):
+        return findings, []
+    for kind, rule in rules:
+        probes = {one.probe.kind for one in _watches_of(rule.service, rule.tag, watches)}
+        if kind and (others := (probes & DATASTORES.keys()) - {kind}):
+            detail = f"its rule is for {kind}, but its monitor looks into {min(others)}"
+            findings.append(Finding("failed", rule.service, detail))
+    found = [rule for _, rule in rules]
+    services = {rule.service for rule in found}
+    for service in sorted({watch.service for watch in watches} - services):
+        detail = f"{file} has no rule for it, so `rendezvous run` does not protect it"
+        findings.append(Finding("warning" if found else "failed", service, detail))
+    if is_standalone(file, default=False):
+        detail = "they are standalone, so the application does not use this cluster"
+        findings.append(Finding("warning", "rules", detail, f"set `standalone = false` in {file}"))
+    return findings, found
+
+
+def _watches_of(service: str, tag: str, watches: Sequence[WatchConfig]) -> list[WatchConfig]:
+    return [one for one in watches if one.service == service and tag in (one.tags or [tag])]
+
+
+def _routes(
+    rules: Sequence[Rule], watches: Sequence[WatchConfig], urls: Mapping[str, str]
+) -> Iterator[Route]:
+    """Yields a route for each rule, and for each service that only the monitors know."""
+    services = {rule.service for rule in rules}
+    others = dict.fromkeys(
+        (one.service, "".join(one.tags[:1]), None) for one in watches if one.service not in services
+    )
+    for service, tag, rule in [*((rule.service, rule.tag, rule) for rule in rules), *others]:
+        own = _watches_of(service, tag, watches)
+        kind = own[0].probe.kind if own else ""
+        primary_type = _ordered(kind)
+        primary = primary_type(urls[service]) if primary_type and service in urls else None
+        if primary and primary.url.partition("://")[0] not in DATASTORES[kind].schemes:
+            raise ValueError(f"the primary of {service} must be a URL of {kind}")
+        regions = rule.regions if rule else list(dict.fromkeys(one.region for one in own))
+        yield Route(
+            service=service,
+            tag=tag,
+            regions=regions,
+            watches=own,
+            kind=kind,
+            primary=primary,
+            rule=rule or (own[0].probe if own else None),
+        )
+
+
+def _ordered(kind: str) -> type[OrderedPrimary] | None:
+    found = primary_types().get(kind)
+    return found if found is not None and issubclass(found, OrderedPrimary) else None
+
+
+def _compare(route: Route, region: str | None) -> Iterator[Finding]:
+    """Yields what the settings show without a connection."""
+    service, reader = route.service, _ordered(route.kind)
+    if region and region not in route.regions:
+        detail = f"it has no region {region}, so reads there wait for all of its regions"
+        yield Finding("warning", service, detail + suggestion(region, route.regions))
+    for watch in (one for one in route.watches if one.region not in route.regions):
+        detail = f"its rule lacks the region {watch.region}, so no read waits for those servers"
+        yield Finding("failed", service, detail, "correct `regions` in the rule")
+    if not route.watches:
+        detail = "the monitors' settings have no [[watch]] with the service and tag of this rule"
+        yield Finding("failed", service, detail, "use the same names in both files")
+    elif reader is None:
+        yield Finding("warning", service, f"no marker was sent: {route.kind} has none without data")
+    elif route.primary is None:
+        detail = "no marker was sent, because the primary is not known"
+        yield Finding("failed", service, detail, f"add --primary {service}=URL")
+    elif isinstance(route.rule, Rule):
+        if not route.rule.serves(route.primary.name):
+            detail = f"its rule does not cover {route.primary.name}, so writes are not tracked"
+            yield Finding("failed", service, detail, "correct `servers` in the rule")
+        urls = (url for one in route.watches for url in getattr(one.probe, "endpoints", ()))
+        for name in (reader(url).name for url in urls if "://" in url):
+            if name != route.primary.name and not route.rule.serves(name):
+                detail = f"its rule does not cover {name}, so reads at that address do not wait"
+                yield Finding("warning", service, detail, "add it to `servers` in the rule")
+
+
+def _check_horizon(route: Route) -> list[Finding]:
+    """Warns if writers may not delete old markers. The diagnosis has named any other fault."""
+    if route.primary is not None:
+        primary = Server(kind=route.kind, region="", url=route.primary.url)
+        with suppress(DatabaseError), connected(primary, route.rule) as database:
+            database.has_marker(DOCTOR_PREFIX)  # fails without the table
+            if not database.allows_horizon():
+                advice = (
+                    "when all monitors and applications have this release, run `rendezvous monitor"
+                    f" schema --datastore {route.kind} --apply --endpoint PRIMARY_URL`"
+                )
+                return [without_horizon(route.service, primary, advice)]
+    return []

@@ -1,0 +1,300 @@
+"""Writes the rules of an application, standalone or for a cluster.
+
+The file belongs to the user. So `plan_rules` only ever adds text at its end, and returns advice
+where a line has to change.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import re
+import secrets
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+from rendezvous_raft import inputs
+from rendezvous_raft.admin.servers import Server
+from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument.automatic import INSTRUMENTORS, SWITCHES
+from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.limits import NAME_BYTES_MAX
+
+STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
+_LOOPBACK_NAMES = ("localhost", "127.0.0.1")
+_FIELDS = ("service", "regions", "servers", "when_late", "cookie")
+"""The fields of existing rules that `plan_rules` reads."""
+_HEAD = """\
+# What `rendezvous run` protects. This file has no passwords. Its only secret signs a cookie.
+
+# true: the application needs no node and no monitor. false: it also uses a cluster.
+standalone = {standalone}
+# With a cluster, a service or region that no monitor has announced is an error.
+strict_names = true
+
+[[receive]]
+# Each call without a context starts a request. Turn this off, and the cookie too, behind another
+# service.
+start_requests = true
+# With the cookie, a browser sees its writes on the next pages, such as after a redirect.
+cookie = true
+# Signs the cookie, and must be the same on all servers. It protects no data: it only keeps
+# strangers from making their own requests wait. RENDEZVOUS_COOKIE_SECRET overrides it.
+cookie_fallback_secret = "{secret}"
+# For how many seconds the cookie names a write. It should exceed the longest lag of a replica.
+cookie_max_age = 600
+# A web request never fails for lack of evidence: it reads what is there, and that is counted.
+# With "raise", it follows on_timeout of its datastore.
+on_timeout = "proceed"
+
+[[propagate]]
+# These libraries pass the context on, so that tasks, consumers and other services see the writes.
+# Add "grpcio" for gRPC, and "boto3" for SNS and SQS, where it takes one of ten message attributes.
+clients = [
+  "celery", "rq", "confluent-kafka", "aiokafka", "aio-pika", "stomp.py", "requests", "httpx",
+  "threads",
+]
+# Only these hosts get the context over HTTP and gRPC. Add your own services, such as "orders" or
+# "*.corp.example.com", and no third party.
+hosts = ["localhost", "127.0.0.1", "::1", "*.internal", "*.svc", "*.svc.cluster.local"]
+"""
+_RULE = """
+[[{kind}]]
+service = {service}
+# The regions of the primary and its replicas. Only a cluster needs them.
+regions = {regions}
+# The primary and all replicas, as the application addresses them.
+servers = {servers}
+# If a replica lacks a write of the request, read the primary where the application has a connection
+# to it. With "wait", the read always waits for the replica.
+when_late = "primary"
+# How many seconds to wait for the replica first. Raise it in a region far from the primary.
+primary_after = 0
+# How many seconds all reads of one request may wait together.
+timeout = 5
+# After that, a task or a message fails, so that it can be repeated. With "proceed", it reads what
+# is there. Web requests follow on_timeout in [[receive]].
+on_timeout = "raise"
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What `init` does with the file of rules."""
+
+    service: str
+    """The name of the database's service. A rule that exists may have chosen it."""
+    addition: str
+    """The text to append. Empty: the file has a rule for the database."""
+    notes: tuple[str, ...]
+    """What the user should know, or change by hand."""
+
+
+def plan_rules(
+    file: Path,
+    servers: Sequence[Server],
+    *,
+    standalone: bool,
+    service: str | None = None,
+    patterns: Sequence[str] = (),
+) -> Plan:
+    """Returns what a file needs so that it protects a database. Changes nothing.
+
+    Args:
+        file: The rules. It need not exist.
+        servers: The primary, and then its replicas.
+        standalone: Whether the application runs without a cluster.
+        service: The name of the service. None: that of a rule for the database, or the database's.
+        patterns: `servers` of the rule. Empty: they follow from the servers.
+
+    Raises:
+        ValueError: An argument is invalid, or the file is unreadable or contradicts the arguments.
+    """
+    primary = servers[0]
+    name = service or (primary.database if primary.has_named_databases else primary.kind)
+    fields: dict[str, Any] = {
+        "service": name,
+        "regions": list(dict.fromkeys(one.region for one in servers)),
+        "servers": list(patterns) or _patterns(servers),
+    }
+    for one in (name, *fields["regions"]):  # as a cluster would, if the application gets one
+        if not 0 < len(one.encode(errors="replace")) <= NAME_BYTES_MAX or not one.isprintable():
+            raise ValueError(
+                f"each service and region must be 1 to {NAME_BYTES_MAX} bytes without control"
+                " characters"
+            )
+    try:
+        Rule(**fields)
+    except InvalidArgument as error:
+        raise ValueError(error.message) from None
+    text = _RULE.format(kind=primary.kind, **{key: as_toml(one) for key, one in fields.items()})
+    try:
+        before = inputs.read_text(file) if file.exists() else ""
+        tables = _tables(file) if before.strip() else {}
+        notes = list(_advice_for_file(file, tables, standalone=standalone)) if tables else []
+        if rule := _existing_rule(tables, primary, name, patterns, is_named=bool(service)):
+            advice = _advice_for_rule(rule, servers, standalone=standalone)
+            notes += (f"{file}: the rule of {rule['service']!r} {one}" for one in advice)
+            return Plan(service=rule["service"], addition="", notes=tuple(notes))
+        if not tables:
+            text = _HEAD.format(standalone=as_toml(standalone), secret=secrets.token_hex(16)) + text
+            text = f"\n{text}" if before else text
+        check_addition(file, text, primary.kind)
+    except (OSError, ValueError) as error:
+        raise ValueError(f"{file}: {error}") from None
+    if not primary.has_named_databases and not patterns and len(servers) == 1:
+        notes.append(
+            f"the rule covers database {primary.database} of every Redis that the application uses,"
+            " also a cache or a broker; to leave those alone, list your hosts in its `servers`"
+        )
+    return Plan(service=name, addition=text, notes=tuple(notes))
+
+
+def is_standalone(file: Path, *, default: bool) -> bool:
+    """Returns whether an application with these rules runs without a cluster in this environment.
+
+    For a file that is missing or malformed, returns `default`.
+    """
+    if os.environ.get(STANDALONE_VARIABLE):
+        return inputs.is_switched_on(STANDALONE_VARIABLE, os.environ)
+    try:
+        return _is_on(_tables(file), "standalone")
+    except (OSError, ValueError):
+        return default
+
+
+def check_addition(file: Path, text: str, table: str) -> None:
+    """Raises `ValueError` unless a file stays valid with more entries of a table at its end."""
+    if file.exists():
+        if b"\0" in file.read_bytes():
+            raise ValueError("save it as UTF-8, so that text can be added")
+        inputs.with_known_keys(tomllib.loads(inputs.read_text(file) + text), [table])
+
+
+def entries_of(tables: Mapping[str, Any], name: str) -> list[dict[str, Any]]:
+    """Returns the entries `[[name]]` of a file. Raises `ValueError` if it has another form."""
+    found = tables.get(name, [])
+    if not isinstance(found, list) or not all(isinstance(one, dict) for one in found):
+        raise ValueError(f"{name}: must be written as [[{name}]]")
+    return [inputs.with_known_keys(one, _FIELDS) for one in found]
+
+
+def as_toml(value: object) -> str:
+    """Returns a value as TOML, in one line."""
+    if isinstance(value, dict):
+        return "{ " + ", ".join(f"{name} = {as_toml(one)}" for name, one in value.items()) + " }"
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _patterns(servers: Sequence[Server]) -> list[str]:
+    """Returns `servers` of the rule. Without hosts, it also covers poolers and later replicas."""
+    patterns = []
+    for server in servers:
+        host, _, rest = server.name.rpartition(":")
+        if server.has_named_databases or len(servers) == 1:
+            patterns.append(f"*/{glob.escape(server.database)}")
+        else:
+            hosts = _LOOPBACK_NAMES if host in _LOOPBACK_NAMES else (host,)
+            patterns += [glob.escape(f"{one}:{rest}") for one in hosts]
+    return list(dict.fromkeys(patterns))
+
+
+def _tables(file: Path) -> dict[str, Any]:
+    return inputs.with_known_keys(inputs.read_toml(file), [*SWITCHES, *INSTRUMENTORS])
+
+
+def _is_on(table: Mapping[str, Any], name: str) -> bool:
+    try:
+        return inputs.parse_bool(str(table.get(name, False)))
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
+
+
+def _names(rule: Mapping[str, Any], field: str, default: Sequence[str] = ()) -> list[str]:
+    names = inputs.convert(field, rule.get(field, list(default)), list[str])
+    if not isinstance(names, list):
+        raise ValueError(f"{field}: must be a list of names")  # noqa: TRY004 - the user's mistake
+    return list(map(str, names))
+
+
+def _covers(rule: Mapping[str, Any], server: Server) -> bool:
+    names = server.name, server.name.rpartition("/")[0]
+    return any(fnmatchcase(name, one) for one in _names(rule, "servers", "*") for name in names)
+
+
+def _existing_rule(
+    tables: Mapping[str, Any],
+    primary: Server,
+    service: str,
+    patterns: Sequence[str],
+    *,
+    is_named: bool,
+) -> dict[str, Any] | None:
+    """Returns the rule that is for this database already, however the user has tuned it."""
+    kinds = (
+        (primary.kind, "sqlalchemy") if primary.kind in {"postgres", "mysql"} else (primary.kind,)
+    )
+    rules = [one for kind in kinds for one in entries_of(tables, kind) if "service" in one]
+    own = [one for one in rules if one["service"] == service]
+    for rule in own:
+        # The application may reach a named database through a pooler, which only its rule names.
+        servers = _names(rule, "servers", "*")
+        is_pooled = primary.has_named_databases and any(
+            one.rpartition("/")[2] == glob.escape(primary.database) or "/" not in one
+            for one in servers
+        )
+        if _covers(rule, primary) or (set(patterns) <= set(servers) if patterns else is_pooled):
+            return rule
+    for rule in (one for one in rules if _covers(one, primary)):
+        if not is_named:
+            return rule
+        # With two rules for one server, one of them gets markers that its monitors never find.
+        raise ValueError(
+            f"the rule of {rule['service']!r} covers {primary.name} already. If that is another"
+            " database, name hosts in its `servers`, and use --server here"
+        )
+    if own:
+        raise ValueError(
+            f"has other settings for the service {service!r}; edit or remove them, or give another"
+            " database its own --service"
+        )
+    return None
+
+
+def _advice_for_file(file: Path, tables: Mapping[str, Any], *, standalone: bool) -> Iterator[str]:
+    if _is_on(tables, "standalone") != standalone:
+        goal = "to run without a cluster" if standalone else "to use the cluster"
+        line = f"`standalone = {as_toml(standalone)}`"
+        text = inputs.read_text(file)
+        if found := re.search(r"""(?im)^[ \t]*["']?standalone["']?[ \t]*=""", text):
+            number = text.count("\n", 0, found.start()) + 1
+            yield f"{file}: {goal}, change line {number} to {line}"
+        else:
+            yield f"{file}: {goal}, add {line} as the first line"
+    if not any(_is_on(one, "cookie") for one in entries_of(tables, "receive")):
+        yield (
+            f"{file}: the page after a redirect can miss a write, unless [[receive]] has"
+            " `cookie = true`; see docs/browsers.md"
+        )
+
+
+def _advice_for_rule(
+    rule: Mapping[str, Any], servers: Sequence[Server], *, standalone: bool
+) -> Iterator[str]:
+    regions = list(dict.fromkeys(one.region for one in servers))
+    if not standalone and not set(regions) <= set(_names(rule, "regions")):
+        yield f"needs the regions of the monitors: set `regions = {as_toml(regions)}`"
+    if missing := [one.name for one in servers if not _covers(rule, one)]:
+        yield f"does not cover {', '.join(missing)}; `servers` needs each address in use"
+    primary = servers[0]
+    is_broad = f"*/{primary.database}" in _names(rule, "servers")
+    if not standalone and not primary.has_named_databases and is_broad:
+        listed = as_toml(_patterns(servers))
+        yield f"covers servers that no monitor watches: set `servers = {listed}`"
+    if "when_late" not in rule:
+        yield 'waits for a late replica; to read the primary instead, add `when_late = "primary"`'
