@@ -7,7 +7,6 @@ is no part of the application.
 from __future__ import annotations
 
 import asyncio
-import secrets
 import signal
 import socket
 import tempfile
@@ -28,7 +27,6 @@ def write_settings(database: PostgresStore, broker: RedisStore) -> None:
         "BROKER_URL": broker.probe_settings("eu")["endpoints"][0],
         "BLOG_ADDRESS": f"127.0.0.1:{port}",
         "DJANGO_SETTINGS_MODULE": "blog.settings",
-        "RENDEZVOUS_COOKIE_SECRET": secrets.token_hex(),
     }
     lines = (f"export {name}={value}\n" for name, value in variables.items())
     Path("servers.env").write_text("".join(lines), encoding="utf-8")

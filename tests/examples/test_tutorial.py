@@ -51,13 +51,16 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(tmp_path, monkeypatch
     leftovers = shutil.ignore_patterns("*.env", "*.toml")
     monkeypatch.chdir(shutil.copytree(ROOT / "examples/blog", tmp_path / "blog", ignore=leftovers))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    # One environment stands in for that of the application and that of the server.
+    (tmp_path / "rendezvous-server").symlink_to(sys.prefix)
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
     assert "rendezvous" not in "".join(map(Path.read_text, Path("blog").glob("*.py"))).lower()
     counts = []
     with ExitStack() as servers, ExitStack() as blog:
         for line in COMMANDS:
             command, _, comment = line.partition("  # ")
-            if command.startswith("rendezvous dev"):  # a test cannot have the default ports
+            if "rendezvous dev" in command:  # a test cannot have the default ports
                 ready = json.loads(keep_running(servers, f"{command} --base-port 0 --json"))
                 monkeypatch.setenv("RENDEZVOUS_ENDPOINTS", ready["nodes"][0]["grpc"])
             elif comment:
@@ -66,14 +69,36 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(tmp_path, monkeypatch
                 process = start(blog, command)
                 output = process.communicate()[0]
                 assert process.returncode == 0, output
+                if "doctor" in command:
+                    assert {row.split()[0] for row in output.splitlines()[1:]} == {"ok"}, output
                 if "visit.py" in command:
                     counts.append(output)
                     blog.close()
-    without, protected = counts
+    without, protected, with_cluster = counts
     sys.stdout.writelines(counts)
     assert [int(count) > 0 for count in re.findall(r"(\d+) of 200", without)] == [True, True]
     assert protected.startswith("0 of 200")
     assert protected in TUTORIAL
+    assert with_cluster == protected
+
+
+def test_the_router_keeps_a_transaction_on_the_primary(monkeypatch):
+    monkeypatch.chdir(ROOT / "examples/blog")
+    program = """
+import django
+from blog import settings
+settings.DATABASES.update(default={"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"})
+django.setup()
+from blog.models import Post
+from django.db import router, transaction
+with transaction.atomic():
+    print(Post.objects.db)
+print(Post.objects.db, *(router.allow_migrate(one, "blog") for one in ("default", "replica")))
+"""
+    urls = dict.fromkeys(("PRIMARY_URL", "REPLICA_URL"), "postgresql://127.0.0.1:1/blog")
+    variables = {**os.environ, **urls, "DJANGO_SETTINGS_MODULE": "blog.settings"}
+    output = subprocess.check_output([sys.executable, "-c", program], env=variables, text=True)
+    assert output.split() == ["default", "replica", "True", "False"]
 
 
 def test_the_programs_in_the_concepts_run():

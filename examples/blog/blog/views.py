@@ -11,6 +11,7 @@ from blog.models import Mail, Post
 from blog.tasks import mail_followers
 
 
+@transaction.atomic
 def publish(request: HttpRequest) -> HttpResponse:
     """Stores a post, starts its task, and sends the browser to its page."""
     post = Post.objects.create(text=request.POST["text"])
