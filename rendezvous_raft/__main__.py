@@ -42,10 +42,11 @@ EXTRAS = {
 }
 """The extra that each command needs."""
 WITHOUT_EXTRAS = {
+    "": "`init --standalone`, `doctor` and `run` work without it",
     "init": "with --standalone, it needs no further package",
     "doctor": "for rules with `standalone = true`, it needs no further package",
 }
-"""The commands that need their extra only for a cluster, and what to say about that."""
+"""What works without an extra, by the command that has asked for one."""
 ON_FILES = {
     ("cluster", "recover"),
     ("snapshot", "inspect"),

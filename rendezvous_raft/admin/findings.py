@@ -17,8 +17,8 @@ _CAUSES = (
     ),
     (
         (
-            r"InvalidPassword|InvalidAuthorization|\(1045,|username-password|[Aa]uthenticat"
-            r'|no password supplied|role ".*" does not exist'
+            r"InvalidPassword|InvalidAuthorization|\(1045,|username-password"
+            r'|[Aa]uthenticat(?!ion plugin)|no password supplied|role ".*" does not exist'
         ),
         "the login is refused",
         "correct the user and the password in the URL",

@@ -77,14 +77,16 @@ def set_up(
         raise SetUpFailed(str(error), is_usage=True) from None
     notes = [*plan.notes, *(_prepare(servers[0]) if apply_schema else ())]
     change = add_to(file, plan.addition)
-    steps = ["Next:"]
     if not apply_schema and (definition := DATABASES[servers[0].kind].definition):
-        steps += [
-            "  # the markers need a place: run this command again with --apply-schema,",
-            "  # or let an administrator run this on the primary:",
-            indent(definition, "  #   "),
-        ]
-    steps += ["  rendezvous doctor PRIMARY_URL REPLICA_URL", "  rendezvous run python app.py"]
+        notes.append(
+            "The markers need a place. Add --apply-schema, or run this on the primary:\n"
+            + indent(definition, "  ")
+        )
+    steps = [
+        "Next:",
+        "  rendezvous doctor PRIMARY_URL REPLICA_URL",
+        "  rendezvous run python app.py",
+    ]
     return SetUp({RULES_FILE: change}, (*notes, "\n".join(steps)))
 
 

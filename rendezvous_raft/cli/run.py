@@ -37,10 +37,10 @@ def run(
 ) -> None:
     """Run an application that needs no code for its writes and reads.
 
-    Within a request, a write to data of the rules is registered as a branch, and a read of such
-    data waits until the writes of the request are visible. The requests come from other services,
-    whose calls and messages carry them, or start here: see `start_requests` in
-    docs/instrumentation.md.
+    Within a request, a write to data of the rules gets a marker, and a read of such data uses a
+    replica only when the writes of the request are visible there. The requests come from other
+    services, whose calls and messages carry them, or start here: see `start_requests` in
+    docs/instrumentation.md. With `standalone = true` in the rules, no node is needed.
     """
     session = session_of(ctx)
     settings = {"endpoints": session.endpoints, "region": region, **dataclasses.asdict(session.tls)}
