@@ -96,6 +96,14 @@ MYSQL_SCHEMA = (
 ) ENGINE=InnoDB""",
     f"ALTER TABLE {MARKER_TABLE} COMMENT = '{HORIZON_COMMENT}'",
 )
+POSTGRES_UNSAFE_TABLES = f"""
+SELECT relname FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u'
+AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{MARKER_TABLE}'))
+ORDER BY relname"""  # noqa: S608 - a constant
+"""Lists the tables beside the markers that are not replicated as a part of their transaction."""
+MYSQL_UNSAFE_TABLES = """
+SELECT table_name FROM information_schema.tables JOIN information_schema.engines USING (engine)
+WHERE table_schema = DATABASE() AND transactions <> 'YES' ORDER BY table_name"""
 
 
 def check_marker_ttl(ttl_s: object) -> float:

@@ -17,6 +17,7 @@ from rendezvous_raft.markers import (
     COMPAT_TABLE,
     MARKER_TABLE,
     MYSQL_SCHEMA,
+    MYSQL_UNSAFE_TABLES,
     Layout,
 )
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
@@ -63,9 +64,7 @@ class MysqlServer(SqlServer):
     schemes = ("mysql", "mariadb")
     default_port = 3306
     schema = MYSQL_SCHEMA
-    list_unsafe = """
-SELECT table_name FROM information_schema.tables JOIN information_schema.engines USING (engine)
-WHERE table_schema = DATABASE() AND transactions <> 'YES' ORDER BY table_name"""
+    list_unsafe = MYSQL_UNSAFE_TABLES
     make_safe = f"ALTER TABLE {MARKER_TABLE} ENGINE=InnoDB"
     show_identity = "SELECT @@server_id, @@hostname, @@port"
     list_some = (

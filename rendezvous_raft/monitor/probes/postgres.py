@@ -10,7 +10,7 @@ from typing import Any
 
 import asyncpg
 
-from rendezvous_raft.markers import MARKER_TABLE, POSTGRES_SCHEMA
+from rendezvous_raft.markers import MARKER_TABLE, POSTGRES_SCHEMA, POSTGRES_UNSAFE_TABLES
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
@@ -59,10 +59,7 @@ class PostgresServer(SqlServer):
     schemes = ("postgresql", "postgres")
     default_port = 5432
     schema = POSTGRES_SCHEMA
-    list_unsafe = f"""
-SELECT relname FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u'
-AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{MARKER_TABLE}'))
-ORDER BY relname"""  # noqa: S608 - a constant
+    list_unsafe = POSTGRES_UNSAFE_TABLES
     make_safe = f"ALTER TABLE {MARKER_TABLE} SET LOGGED"
     show_identity = "SELECT pg_postmaster_start_time()"  # in microseconds
     list_some = (
