@@ -47,7 +47,10 @@ def keep_running(stack, command):
     pytest.fail(f"{command} has ended")
 
 
-def test_the_blog_misses_its_posts_only_without_rendezvous(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "visits", [2, pytest.param(3, marks=pytest.mark.long)], ids=["standalone", "cluster"]
+)
+def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, monkeypatch):
     leftovers = shutil.ignore_patterns("*.env", "*.toml")
     monkeypatch.chdir(shutil.copytree(ROOT / "examples/blog", tmp_path / "blog", ignore=leftovers))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
@@ -73,13 +76,14 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(tmp_path, monkeypatch
                     assert {row.split()[0] for row in output.splitlines()[1:]} == {"ok"}, output
                 if "visit.py" in command:
                     counts.append(output)
+                    sys.stdout.write(output)
                     blog.close()
-    without, protected, with_cluster = counts
-    sys.stdout.writelines(counts)
+                    if len(counts) == visits:
+                        break
+    without, *protected = counts
     assert [int(count) > 0 for count in re.findall(r"(\d+) of 200", without)] == [True, True]
-    assert protected.startswith("0 of 200")
-    assert protected in TUTORIAL
-    assert with_cluster == protected
+    assert protected == ["0 of 200 pages and 0 of 200 tasks missed their post\n"] * (visits - 1)
+    assert protected[0] in TUTORIAL
 
 
 def test_the_router_keeps_a_transaction_on_the_primary(monkeypatch):
