@@ -42,11 +42,12 @@ EXTRAS = {
 }
 """The extra that each command needs."""
 ON_FILES = {
+    ("cluster", "create"),
     ("cluster", "recover"),
     ("snapshot", "inspect"),
     ("snapshot", "restore"),
 }
-"""Subcommands that read the files of a node, and so need the extra `server`."""
+"""Subcommands that read or write the files of a node, and so need the extra `server`."""
 MONITOR_FILE = "rendezvous-monitor.toml"
 """What `rendezvous doctor` reads by default."""
 CLICK_MIN = (8, 4)

@@ -23,7 +23,8 @@ from pydantic import (
 )
 
 from rendezvous_raft import inputs
-from rendezvous_raft.config import SettingsTable, describe_faults, matching
+from rendezvous_raft.admin.machines import TLS, member_settings, monitor_settings, to_toml
+from rendezvous_raft.config import MemberSettings, SettingsTable, describe_faults, matching
 from rendezvous_raft.monitor.settings import WATCHES_MAX, WatchConfig
 
 GRPC_PORT, HTTP_PORT, RAFT_PORT = 7600, 7601, 7602
@@ -33,7 +34,8 @@ BALANCER, FIXED = 4, 32
 """The position of the gateways' load balancer, and the first one behind all fixed addresses."""
 LAYOUT_LENGTH_MAX = 256
 """The layout is stored in a tag, and AWS allows no longer ones."""
-TLS = "/etc/rendezvous/tls"
+IDENTITY = "machine"
+"""The name that every machine has for its own certificate."""
 
 Name = Annotated[
     str, matching("[a-z][a-z0-9]{0,15}", "1 to 16 small letters or digits, first a letter")
@@ -300,36 +302,27 @@ class Cluster(SettingsTable):
             return self._gateway_settings(machine)
         if machine.role == "monitor":
             return self._monitor_settings(machine)
-        lines = [
-            f'name = "{machine.name}"',
-            f'cluster_id = "{self.cluster_id}"',
-            'data_dir = "/var/lib/rendezvous"',
-            f'raft_tls_cert = "{TLS}/machine.pem"',
-            f'raft_tls_key = "{TLS}/machine-key.pem"',
-            f'raft_tls_ca = "{TLS}/ca.pem"',
-            f'grpc_tls_cert = "{TLS}/machine.pem"',
-            f'grpc_tls_key = "{TLS}/machine-key.pem"',
-            f'grpc_tls_client_ca = "{TLS}/ca.pem"',
+        members = [
+            MemberSettings(
+                name=node.name,
+                region=node.region.name,
+                grpc_address=f"{node.address}:{self.grpc_port}",
+                http_address=f"{node.address}:{self.http_port}",
+                raft_address=f"{node.address}:{self.raft_port}",
+                non_voter=not node.votes,
+            )
+            for node in self.members_of(machine.shard)
         ]
-        if self.authorization:
-            lines += [f'authorization = "{self.authorization}"', f'grpc_tls_crl = "{TLS}/ca.crl"']
+        settings = member_settings(
+            machine.name,
+            members,
+            cluster_id=self.cluster_id,
+            identity=IDENTITY,
+            authorization=self.authorization,
+        )
         if self.preferred_leader_regions:
-            lines.append(f"preferred_leader_regions = {json.dumps(self.preferred_leader_regions)}")
-        lines += [
-            "[timers]",
-            f'profile = "wan"\nrtt_max_ms = {self.rtt_max_ms}',
-        ]
-        for node in self.members_of(machine.shard):
-            lines += [
-                "[[members]]",
-                f'name = "{node.name}"\nregion = "{node.region.name}"',
-                f'grpc_address = "{node.address}:{self.grpc_port}"',
-                f'http_address = "{node.address}:{self.http_port}"',
-                f'raft_address = "{node.address}:{self.raft_port}"',
-            ]
-            if not node.votes:
-                lines.append("non_voter = true")
-        return "\n".join(lines) + "\n"
+            settings["preferred_leader_regions"] = self.preferred_leader_regions
+        return to_toml({**settings, "timers": {"profile": "wan", "rtt_max_ms": self.rtt_max_ms}})
 
     def _gateway_settings(self, machine: Machine) -> str:
         lines = [
@@ -346,14 +339,12 @@ class Cluster(SettingsTable):
     def _monitor_settings(self, machine: Machine) -> str:
         watches = machine.region.watches
         assert watches is not None, "a region with monitors has watches"  # noqa: S101
-        lines = [
-            f"endpoints = {json.dumps(self.endpoints(machine.region))}",
-            f'http_address = "{machine.address}:{self.http_port}"',
-            f'tls_ca = "{TLS}/ca.pem"',
-            f'tls_cert = "{TLS}/machine.pem"',
-            f'tls_key = "{TLS}/machine-key.pem"',
-        ]
-        return "\n".join(lines) + "\n\n" + inputs.read_text(watches)
+        settings = monitor_settings(
+            self.endpoints(machine.region),
+            http_address=f"{machine.address}:{self.http_port}",
+            identity=IDENTITY,
+        )
+        return to_toml(settings) + "\n" + inputs.read_text(watches)
 
 
 def read_cluster(file: Path) -> Cluster:

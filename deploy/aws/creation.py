@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
@@ -35,10 +34,11 @@ from deploy.aws.account import (
     exists,
     listed,
 )
-from deploy.aws.cluster import Machine, Region, UnusableFile
+from deploy.aws.cluster import IDENTITY, Machine, Region, UnusableFile
 from deploy.aws.credentials import read_secret, secret_names, secrets
 from deploy.aws.network import firewall, network, peering, zone
 from deploy.aws.permissions import permissions, policy, role_name
+from rendezvous_raft.admin.machines import UNITS, packaged, shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMETER_BYTES_MAX = 8192
@@ -123,9 +123,8 @@ def shared_files(account: Account) -> dict[str, bytes]:
             f"wheel: {wheel} does not exist, and nothing was changed. "
             "Build it in the checkout: pip wheel --no-deps --wheel-dir dist ."
         )
-    units = ROOT / "deploy/systemd"
-    others = (ROOT / "constraints.txt", *sorted(units.glob("*.service")))
-    return {file.name: file.read_bytes() for file in (wheel, *others)}
+    units = {f"{unit}.service": packaged(f"{unit}.service").encode() for unit in UNITS}
+    return {file.name: file.read_bytes() for file in (wheel, ROOT / "constraints.txt")} | units
 
 
 def digest(contents: Iterable[bytes]) -> str:
@@ -273,15 +272,17 @@ def installation(account: Account, machine: Machine) -> str:
         own = "install_rendezvous.sh"
         values |= {
             "unit": machine.unit,
+            "identity": IDENTITY,
             "endpoints": ",".join(account.cluster.endpoints(machine.region, machine.shard)),
             "parameters": f"{account.path}{machine.name}",
             "secrets": " ".join(secret_names(account, machine)),
             "wheel": account.cluster.wheel.name,
         }
     here = Path(__file__).parent
-    script = "\n".join((here / name).read_text(encoding="utf-8") for name in ("install.sh", own))
-    lines = "\n".join(f"{name}={shlex.quote(value)}" for name, value in values.items())
-    return script.replace("\nVALUES\n", f"\n{lines}\n")
+    parts = [(here / name).read_text(encoding="utf-8") for name in ("install.sh", own)]
+    if machine.role != "dashboards":
+        parts.append(packaged("install_service.sh"))
+    return shell_script(parts, values)
 
 
 def release_tags(account: Account, machine: Machine, script: str) -> dict[str, str]:

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
 from functools import partial
-from pathlib import Path
 
 from deploy.aws.account import Account, Refused, Step, exists
 from deploy.aws.cluster import Machine, Region, read_watches
+from rendezvous_raft.admin.machines import CERTIFICATE_LIFETIME, is_outdated, monitor_certificate
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
-from rendezvous_raft.tls.certificates import read_certificates
-from rendezvous_raft.tls.identity import ClientRole, identity_of
+from rendezvous_raft.tls.identity import ClientRole
 
-CERTIFICATE_LIFETIME = timedelta(days=825)
-RENEWAL = timedelta(days=90)
-"""How long before its end `update` replaces a certificate."""
 SECRETS = ("ca.pem", "machine.pem", "machine-key.pem", "settings.toml")
 WITH_ROLES = ("machine-operator.pem", "machine-operator-key.pem", "ca.crl")
 """What a node also has in a cluster with roles. The certificate is for the commands of root."""
@@ -68,8 +63,7 @@ def read_secret(account: Account, machine: Machine, file: str) -> str:
     if not authority.revocation_file.exists():
         authority.revoke(())
     for spec in certificates(account, machine):
-        found = directory / f"{spec.name}.pem"
-        if not found.exists() or expires_soon(found, authority) or lacks_role(found, spec):
+        if is_outdated(authority, spec):
             authority.issue([spec], valid_for=CERTIFICATE_LIFETIME, replace=True)
     return (directory / file.replace("machine", machine.name)).read_text(encoding="ascii")
 
@@ -85,25 +79,9 @@ def certificates(account: Account, machine: Machine) -> Iterator[CertificateSpec
     elif machine.role == "gateway":
         yield CertificateSpec("client", machine.name, hosts, ClientRole.GATEWAY)
     elif has_roles and machine.region.watches:
-        watches = read_watches(machine.region.watches)
-        services = tuple(watch.service for watch in watches)
-        regions = tuple(watch.region for watch in watches)
-        yield CertificateSpec("client", machine.name, hosts, ClientRole.MONITOR, services, regions)
+        yield monitor_certificate(machine.name, read_watches(machine.region.watches), hosts)
     else:
         yield CertificateSpec("client", machine.name, hosts)
-
-
-def lacks_role(certificate: Path, spec: CertificateSpec) -> bool:
-    """Tells whether a certificate has another role than wanted, or other services or regions."""
-    found = identity_of(read_certificates(certificate)[0], None)
-    wanted = (spec.role, frozenset(spec.services), frozenset(spec.regions))
-    return spec.role is not None and (found.role, found.services, found.regions) != wanted
-
-
-def expires_soon(certificate: Path, authority: Authority) -> bool:
-    """Tells whether a certificate should be replaced, and another one would last longer."""
-    end = read_certificates(certificate)[0].not_after
-    return end < min(datetime.now(UTC) + RENEWAL, authority.expires_at)
 
 
 def stored_on_nodes(account: Account, file: str) -> dict[Machine, str]:

@@ -74,8 +74,9 @@ done
 exec /usr/bin/install "$@"
 """,
     "systemctl": """#!/usr/bin/env bash
-[ "$1" = restart ] || exit 0
 pid=$MACHINE/$2.pid
+runs() { [ -e "$pid" ] && kill -0 -- "-$(cat "$pid")" 2>/dev/null; }
+case $1 in restart) ;; start) runs && exit 0 ;; try-restart) runs || exit 0 ;; *) exit 0 ;; esac
 if [ -e "$pid" ]; then
   kill -- "-$(cat "$pid")" 2>/dev/null
   while kill -0 -- "-$(cat "$pid")" 2>/dev/null; do sleep 0.1; done
@@ -90,7 +91,8 @@ echo $! >"$pid"
 tail --quiet -n "$5" "$MACHINE/$3.log" 2>/dev/null
 """,
     "hostname": '#!/bin/sh\necho "$ADDRESS"\n',
-    **dict.fromkeys(("dnf", "id", "useradd"), "#!/bin/sh\n"),
+    "id": "#!/bin/sh\necho 0\n",
+    **dict.fromkeys(("dnf", "useradd"), "#!/bin/sh\n"),
 }
 """What a machine has instead of the programs of Amazon Linux."""
 

@@ -125,7 +125,7 @@ COMMANDS = (
         "cluster",
         "rendezvous_raft.cli.cluster:cluster",
         _OPERATE,
-        "Show the cluster, change its members or leader, and recover it.",
+        "Create, show and recover a cluster; change its members or leader.",
     ),
     LazyCommand(
         "shard",

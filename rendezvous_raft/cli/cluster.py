@@ -19,6 +19,7 @@ from rendezvous_raft.cli.all_nodes import (
 )
 from rendezvous_raft.cli.backup import recover, take
 from rendezvous_raft.cli.check_perf import perf
+from rendezvous_raft.cli.cluster_create import create
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import GAP, Table, lines_with_problems, wrapped
 from rendezvous_raft.cli.session import (
@@ -57,9 +58,10 @@ UNREACHED_S_MAX = 60.0
 
 @click.group()
 def cluster() -> None:
-    """Found, show and recover the cluster, and change its members or leader."""
+    """Create, show and recover the cluster, and change its members or leader."""
 
 
+cluster.add_command(create)
 cluster.add_command(recover)
 cluster.add_command(
     click.Command(

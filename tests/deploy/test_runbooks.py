@@ -73,10 +73,10 @@ class Site:
         self._addresses: defaultdict[str, str] = defaultdict(lambda: f"127.0.0.1:{next(ports)}")
         self._processes: dict[str, NodeProcess] = {}
         (root / "backups").mkdir()
-        for line in lines_of(blocks_of("Certificates")[1]):
-            words = shlex.split(line.replace("--out certs", f"--out {root / 'certs'}"))
-            done = CliRunner().invoke(app, words[1:])
-            assert done.exit_code == 0, done.output
+        create = list(lines_of(blocks_of("Create a cluster")[0]))[1]
+        words = shlex.split(re.sub(r"--monitor \S+", "", create).replace("shop", f"{root}/shop"))
+        done = CliRunner().invoke(app, words[1:])
+        assert done.exit_code == 0, done.output
         for name in NAMES:
             self.install(name)
 
@@ -90,8 +90,9 @@ class Site:
         for written, real in (
             ("/etc/rendezvous/rendezvous.toml", self.root / f"{name}.toml"),
             ("/var/lib/rendezvous", self.data_dir(name)),
-            ("/etc/rendezvous/tls", self.root / "certs"),
-            ("~/certs", self.root / "certs"),
+            ("/etc/rendezvous/tls", self.root / "shop/certs"),
+            ("~/operator", self.root / "shop/operator"),
+            ("~/certs", self.root / "shop/certs"),
             ("/var/backups", self.root / "backups"),
             ("/opt/rendezvous/bin/", ""),
         ):
@@ -103,14 +104,14 @@ class Site:
 
     def install(self, name: str, settings: str = GUIDE) -> None:
         """Writes the settings of a member as in the guide, with the timers of one machine."""
-        members = re.search(r"^\[\[members\]\].*?(?=^```)", settings, re.DOTALL | re.MULTILINE)
+        members = re.search(r"^\[\[members\]\].*?(?=^\[timers)", settings, re.DOTALL | re.MULTILINE)
         assert members is not None
-        text = settings.partition("```toml\n")[2].partition("[timers]")[0].replace("eu-1", name)
+        text = settings.partition("```toml\n")[2].partition("[[members]]")[0].replace("eu-1", name)
         config = self.root / f"{name}.toml"
         config.write_text(self.here(text + members[0], name), encoding="utf-8")
-        own = re.search(rf'name = "{name}"\nregion.*?raft_address[^\n]*', members[0], re.DOTALL)
+        own = re.search(rf'name = "{name}"\nregion.*?http_address[^\n]*', members[0], re.DOTALL)
         assert own is not None
-        clients, http, raft = map(self.address, re.findall(r"10\.[\d.]+:\d+", own[0]))
+        raft, clients, http = map(self.address, re.findall(r"10\.[\d.]+:\d+", own[0]))
         node = DevNode(name, name[:2], clients, http, raft)
         self._processes[name] = NodeProcess(
             name=name,
@@ -162,7 +163,9 @@ class Site:
     @asynccontextmanager
     async def client(self, address: str = "10.0.1.10:7600") -> AsyncIterator[AsyncClient]:
         files = ("ca.pem", "operator-key.pem", "operator.pem")
-        tls = grpc.ssl_channel_credentials(*((self.root / "certs" / f).read_bytes() for f in files))
+        tls = grpc.ssl_channel_credentials(
+            *((self.root / "shop/operator" / f).read_bytes() for f in files)
+        )
         async with AsyncClient(self.address(address), credentials=tls, timeout=20.0) as client:
             yield client
 

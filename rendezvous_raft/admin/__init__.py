@@ -1,0 +1,1 @@
+"""What operators do with a cluster, as functions that need no command line."""

@@ -1,0 +1,367 @@
+"""Writes a directory for each machine of a cluster: the work of `rendezvous cluster create`.
+
+    cluster.toml    the layout; every run reads it, and adds its flags to it
+    certs/          the authority, and every certificate that it has signed
+    NAME/           what one member, monitor or client needs, and nothing of the others
+
+A run checks the layout and all settings before it writes anything. It keeps the authority and the
+certificates that still fit, so a run can be repeated.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import io
+import os
+import shlex
+import tempfile
+import zipfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from rendezvous_raft import inputs
+from rendezvous_raft.admin import machines
+from rendezvous_raft.admin.layout import OPERATOR, Client, Layout, Member, Monitor
+from rendezvous_raft.config import Address, NodeConfig, describe_faults
+from rendezvous_raft.installation import NAME
+from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
+from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.tls.authority import LOCAL_HOSTS, Authority, CertificateSpec
+from rendezvous_raft.tls.certificates import read_certificates
+from rendezvous_raft.tls.identity import ClientRole
+from rendezvous_raft.tls.revocation import read_lists
+
+LAYOUT_FILE = "cluster.toml"
+RTT_MAX_MS = 250
+"""The round trip that the timers of a cluster in several regions allow for."""
+_LAYOUT_HEAD = """\
+# The machines of this cluster. After a change, run `rendezvous cluster create` on this directory.
+# That command rewrites this file without your comments. [settings] applies to every member.
+"""
+_SETTINGS_HEAD = f"# `rendezvous cluster create` wrote this file from {LAYOUT_FILE}.\n"
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """The directory of one machine or client."""
+
+    name: str
+    kind: str
+    directory: str
+    change: str
+    """`created`, `changed` or `none`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Creation:
+    """What a run has written, and what the operator does next."""
+
+    directories: tuple[Written, ...]
+    warnings: tuple[str, ...]
+    next_commands: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """The content of one directory, apart from its certificates and the package."""
+
+    kind: str
+    certificate: CertificateSpec
+    unit: str = ""
+    host: str = ""
+    files: Mapping[str, str] = field(default_factory=dict)
+
+
+def read_layout(directory: Path, *, cluster_id: str | None = None) -> Layout:
+    """Returns the layout in a directory, or one without machines if the directory has none.
+
+    Args:
+        directory: The directory of the cluster. It need not exist.
+        cluster_id: The name that the cluster must have. A new one defaults to the directory's name.
+
+    Raises:
+        ValueError: The file cannot be used, or describes another cluster.
+    """
+    file = directory / LAYOUT_FILE
+    if not file.exists():
+        return Layout(cluster_id=cluster_id or directory.resolve().name)
+    try:
+        layout = Layout.model_validate(inputs.read_toml(file))
+    except (OSError, ValueError) as error:
+        raise ValueError(f"{file}: {explain(error)}") from None
+    if cluster_id not in {None, layout.cluster_id}:
+        raise ValueError(f"{file} describes the cluster {layout.cluster_id!r}, not {cluster_id!r}")
+    return layout
+
+
+def explain(error: OSError | ValueError) -> str:
+    """Returns the message of an error, with the name of each setting that is wrong."""
+    return "; ".join(describe_faults(error)) if isinstance(error, ValidationError) else str(error)
+
+
+def create(directory: Path, layout: Layout) -> Creation:
+    """Writes the layout, the certificates, and a directory for each machine and client.
+
+    Raises:
+        ValueError: The layout or the authority cannot be used. Nothing was written.
+        OSError: A file cannot be written. Another run completes the work.
+    """
+    if not layout.members_of(HOME):
+        raise ValueError("a cluster needs at least one member in its home shard; give --member")
+    before = read_layout(directory, cluster_id=layout.cluster_id)
+    watches = _read_watches(directory, layout) if layout.monitors else []
+    plans = [
+        *(_member(layout, member) for member in layout.members),
+        *(_monitor(layout, monitor, watches) for monitor in layout.monitors),
+        *(_client(layout, client, ClientRole.CLIENT) for client in layout.clients),
+        _client(layout, Client(name=OPERATOR), ClientRole.OPERATOR),
+    ]
+    authority = _open_authority(directory, layout, is_new=not before.members)
+    revoked = _issue(authority, [plan.certificate for plan in plans])
+    wheel = installed_wheel()
+    written = tuple(_write_directory(directory, plan, authority, wheel) for plan in plans)
+    text = machines.to_toml(layout.model_dump(mode="json", exclude_defaults=True))
+    _write(directory / LAYOUT_FILE, (_LAYOUT_HEAD + text).encode())
+    warnings = [
+        f"the certificate of {name} is revoked. Remove {name} from {directory / LAYOUT_FILE}, or"
+        f" delete {authority.directory / name}.pem to get a new one"
+        for name in revoked
+    ]
+    watched = {monitor.region for monitor in layout.monitors}
+    warnings += [
+        f"no monitor watches the region {region}, so waits there time out"
+        for region in dict.fromkeys(watch.region for watch, _ in watches)
+        if not watched & {region, None}
+    ]
+    commands = _next_commands(directory, layout, before, zip(plans, written, strict=True))
+    return Creation(written, tuple(warnings), tuple(commands))
+
+
+# What each directory contains
+
+
+def _member(layout: Layout, member: Member) -> _Plan:
+    peers = layout.members_of(member.shard)
+    settings = machines.member_settings(
+        member.name,
+        [peer.entry() for peer in peers],
+        cluster_id=layout.cluster_id,
+        identity=member.name,
+        authorization="enforce",
+    )
+    more = inputs.with_known_keys(layout.settings, NodeConfig.model_fields)
+    for name in more.keys() & {*settings, "join", "region"} - {"authorization"}:
+        raise ValueError(f"settings.{name}: follows from the machines, and cannot be set")
+    if member.join:
+        settings["join"] = True
+    if len({peer.region for peer in peers}) > 1:
+        settings["timers"] = {"profile": "wan", "rtt_max_ms": RTT_MAX_MS}
+        if isinstance(timers := more.get("timers"), dict):
+            known = inputs.with_known_keys(timers, ("profile", "rtt_max_ms"))
+            more["timers"] = {"profile": "wan", "rtt_max_ms": RTT_MAX_MS, **known}
+    settings |= more
+    try:
+        NodeConfig.model_validate(settings)
+    except ValidationError as error:
+        raise ValueError(f"the settings of {member.name}: {explain(error)}") from None
+    certificate = CertificateSpec("member", member.name, (member.host,))
+    files = {"settings.toml": _SETTINGS_HEAD + machines.to_toml(settings)}
+    return _Plan("member", certificate, "rendezvous", member.host, files)
+
+
+def _read_watches(directory: Path, layout: Layout) -> list[tuple[WatchConfig, dict[str, Any]]]:
+    """Returns each `[[watch]]` entry, and its table for a monitor's settings."""
+    file = Path(os.path.normpath(directory.resolve() / layout.watches))
+    if not layout.watches or not file.is_file():
+        raise ValueError(
+            f"monitors need a file with [[watch]] entries, but {file} is none; write one with"
+            " `rendezvous init`, or name one with --watches"
+        )
+    try:
+        tables = inputs.with_known_keys(inputs.read_toml(file), ["watch"]).get("watch", [])
+        watches = MonitorConfig.model_validate({"watch": tables}).watch
+    except (OSError, ValueError) as error:
+        raise ValueError(f"{file}: {explain(error)}") from None
+    found = []
+    for watch, table in zip(watches, tables, strict=True):
+        own = inputs.with_known_keys(table, WatchConfig.model_fields)
+        own.pop("primary_url", None)  # it has the application's password, which no monitor needs
+        found.append((watch, own))
+    return found
+
+
+def _monitor(
+    layout: Layout, monitor: Monitor, watches: Sequence[tuple[WatchConfig, dict[str, Any]]]
+) -> _Plan:
+    own = [(watch, table) for watch, table in watches if monitor.region in {None, watch.region}]
+    if not own:
+        regions = ", ".join(dict.fromkeys(watch.region for watch, _ in watches))
+        raise ValueError(
+            f"{monitor.name} has nothing to watch in {monitor.region}; the watches are in {regions}"
+        )
+    settings = machines.monitor_settings(
+        layout.endpoints(monitor.region),
+        http_address=str(Address(monitor.host, monitor.port)),
+        identity=monitor.name,
+    )
+    text = machines.to_toml({**settings, "watch": [table for _, table in own]})
+    certificate = machines.monitor_certificate(monitor.name, [watch for watch, _ in own])
+    files = {"settings.toml": _SETTINGS_HEAD + text}
+    return _Plan("monitor", certificate, "rendezvous-monitor", monitor.host, files)
+
+
+def _client(layout: Layout, client: Client, role: ClientRole) -> _Plan:
+    values = {
+        "endpoints": ",".join(layout.endpoints(client.region)),
+        "identity": client.name,
+        "region": client.region or "",
+    }
+    files = {"env": machines.shell_script([machines.packaged("env.sh")], values)}
+    return _Plan(role.value, CertificateSpec("client", client.name, role=role), files=files)
+
+
+def installed_wheel() -> tuple[str, bytes]:
+    """Packs the package that is running into a wheel, and returns its file name and content.
+
+    The package is on no index, and the place that it was installed from may be gone. The same
+    installation always gives the same bytes.
+    """
+    installed, package = metadata.distribution(NAME), Path(__file__).parent.parent
+    stem = f"{NAME.replace('-', '_')}-{installed.version}"
+    files = {
+        file.relative_to(package.parent).as_posix(): file.read_bytes()
+        for file in sorted(package.rglob("*"))
+        if file.is_file() and file.parent.name != "__pycache__"
+    }
+    for name in ("METADATA", "WHEEL", "entry_points.txt", "licenses/LICENSE"):
+        if (text := installed.read_text(name)) is not None:
+            files[f"{stem}.dist-info/{name}"] = text.encode()
+    record = ""
+    for name, content in files.items():
+        digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
+        record += f"{name},sha256={digest},{len(content)}\n"
+    files[f"{stem}.dist-info/RECORD"] = f"{record}{stem}.dist-info/RECORD,,\n".encode()
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w") as archive:
+        for name, content in files.items():
+            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
+    return f"{stem}-py3-none-any.whl", packed.getvalue()
+
+
+# Certificates
+
+
+def _open_authority(directory: Path, layout: Layout, *, is_new: bool) -> Authority:
+    """Opens or creates the authority. Never replaces one, or its list, that machines may trust."""
+    certs = directory / "certs"
+    if not (certs / "ca.pem").exists() and not is_new:
+        raise ValueError(
+            f"{certs / 'ca.pem'} is missing, and the machines would not trust another authority;"
+            f" restore {certs}"
+        )
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    authority = Authority.open(certs, cluster_id=layout.cluster_id)
+    if not authority.revocation_file.exists():
+        raise ValueError(
+            f"{authority.revocation_file} is missing, and a new list would admit every revoked"
+            " certificate; copy it back from a node. If none was ever revoked, begin one with"
+            f" `rendezvous cert revoke --out {shlex.quote(str(certs))}`"
+        )
+    return authority
+
+
+def _issue(authority: Authority, specs: Sequence[CertificateSpec]) -> list[str]:
+    """Replaces outdated certificates, except revoked ones. Returns the names of the revoked."""
+    lists = read_lists(authority.revocation_file)
+    serials = {entry.serial_number for found in lists for entry in found}
+    revoked = [
+        spec.name
+        for spec in specs
+        if (file := authority.directory / f"{spec.name}.pem").exists()
+        and int(read_certificates(file)[0].serial, 16) in serials
+    ]
+    due = [one for one in specs if one.name not in revoked and machines.is_outdated(authority, one)]
+    authority.issue(due, valid_for=machines.CERTIFICATE_LIFETIME, replace=True)
+    return revoked
+
+
+# Files
+
+
+def _write_directory(
+    root: Path, plan: _Plan, authority: Authority, wheel: tuple[str, bytes]
+) -> Written:
+    name = plan.certificate.name
+    copied = ["ca.pem", f"{name}-key.pem", f"{name}.pem", *["ca.crl"] * (plan.kind == "member")]
+    files = {file: (authority.directory / file).read_bytes() for file in copied}
+    files |= {file: text.encode() for file, text in plan.files.items()}
+    if plan.unit:
+        wheel_name, files[wheel_name] = wheel
+        release = hashlib.sha256(files[wheel_name]).hexdigest()[:16]
+        values = {"unit": plan.unit, "identity": name, "wheel": wheel_name, "release": release}
+        parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
+        files["install.sh"] = machines.shell_script(parts, values).encode()
+        files[f"{plan.unit}.service"] = machines.packaged(f"{plan.unit}.service").encode()
+    directory = root / name
+    is_new = not directory.exists()
+    directory.mkdir(mode=0o700, exist_ok=True)
+    changes = [_write(directory / file, content) for file, content in files.items()]
+    change = "created" if is_new else "changed" if any(changes) else "none"
+    return Written(name, plan.kind, str(directory), change)
+
+
+def _write(file: Path, content: bytes) -> bool:
+    """Writes a file atomically, for its owner only. Returns whether its content has changed."""
+    if file.exists() and file.read_bytes() == content:
+        return False
+    descriptor, temporary = tempfile.mkstemp(dir=file.parent, prefix=f".{file.name}.")
+    try:
+        with os.fdopen(descriptor, "wb") as stream:
+            stream.write(content)
+        Path(temporary).chmod(0o700 if content.startswith(b"#!") else 0o600)
+        Path(temporary).replace(file)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+    return True
+
+
+def _next_commands(
+    directory: Path, layout: Layout, before: Layout, results: Iterator[tuple[_Plan, Written]]
+) -> Iterator[str]:
+    """Yields the commands that bring the machines to the layout, in a safe order."""
+    due = [(plan, one) for plan, one in results if plan.unit and one.change != "none"]
+    known = {member.name for member in before.members}
+    operator = [str(directory / OPERATOR / "env"), "rendezvous"]
+    health = shlex.join([*operator, "check", "health", "--wait", "5m"])
+
+    def install(plan: _Plan, written: Written) -> str:
+        script = str(Path(written.directory, "install.sh"))
+        is_here = plan.host in LOCAL_HOSTS
+        return shlex.join(["sudo", script] if is_here else [script, f"root@{plan.host}"])
+
+    yield from (install(plan, one) for plan, one in due if one.name not in known)
+    for member in (one for one in layout.members if one.join and one.name not in known):
+        entry = member.entry()
+        words = ["cluster", "add", member.name, "--region", member.region]
+        words += ["--raft-address", entry.raft_address, "--grpc-address", entry.grpc_address]
+        words += ["--http-address", entry.http_address, *["--non-voter"] * member.non_voter]
+        if member.shard != HOME:
+            words += ["--endpoints", ",".join(before.endpoints(shard=member.shard))]
+        yield shlex.join([*operator, *words])
+    for shard in dict.fromkeys(member.shard for member in layout.members):
+        endpoints = layout.endpoints(shard=shard)
+        if shard != HOME and endpoints != before.endpoints(shard=shard):
+            yield f"{health} --endpoints {shlex.quote(','.join(endpoints))}"
+            yield shlex.join([*operator, "shard", "add", shard, ",".join(endpoints)])
+    # A running member may restart, so the cluster must be whole before the next one follows.
+    for plan, one in due:
+        if one.name in known:
+            yield from (install(plan, one), health)
+    if not any(one.name in known for _, one in due):
+        yield health
