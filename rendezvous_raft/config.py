@@ -258,11 +258,21 @@ class Settings(SettingsTable):
         """Returns every setting in a form that JSON can represent, with secrets masked."""
         return self.model_dump(mode="json")
 
+    def derived(self) -> dict[str, tuple[object, str]]:
+        """Returns the values that follow from other settings, each with the name of its source."""
+        return {}
+
     def in_force(self) -> list[SettingInForce]:
-        """Returns every setting with the place that its value came from."""
+        """Returns the value in use of every setting, with the place that it came from."""
         found = []
-        for name, table in _leaves(self.masked()):
-            origin, *others = self._origins.get(name, ("default",))
+        derived = self.derived()
+        values = dict(_leaves(self.masked()))
+        values |= {name: value for name, (value, _) in derived.items()}
+        for name, table in values.items():
+            if table == {} and any(other.startswith(f"{name}.") for other in derived):
+                continue
+            source = derived[name][1] if name in derived and name not in self._origins else name
+            origin, *others = self._origins.get(source, ("default",))
             for place, value in _entries(table):
                 found.append(SettingInForce(f"{name}{place}", value, origin, tuple(others)))
         return found
@@ -635,6 +645,20 @@ class NodeConfig(Settings):
         limits = dataclasses.replace(NodeLimits(), **self.limits)
         timeout_ms = min(limits.call_timeout_ms_max, CALL_TIMEOUT_CEILING_MS)
         return dataclasses.replace(limits, call_timeout_ms_max=timeout_ms)
+
+    def derived(self) -> dict[str, tuple[object, str]]:
+        """Returns what the node takes from `members`, from the timers' profile, or by default."""
+        found: dict[str, tuple[object, str]] = {
+            "region": (self.effective_region, "members"),
+            "authorization": (self.authorization or "off", "authorization"),
+        }
+        found |= {name: (str(bind), "members") for name, bind in self.binds.items()}
+        timers = self.timers.to_timers()
+        for name in ("heartbeat", "election_min", "election_max"):
+            value_ms = round(getattr(timers, f"{name}_s") * 1e3, 3)
+            found[f"timers.{name}_ms"] = (value_ms, "timers.profile")
+        limits = self.node_limits()
+        return found | {f"limits.{name}": (getattr(limits, name), "") for name in LIMIT_RANGES}
 
     def masked(self) -> dict[str, object]:
         """Returns every setting in a form that JSON can represent, with secrets masked."""

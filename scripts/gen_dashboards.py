@@ -4,7 +4,9 @@
 `--check` writes nothing and fails if a dashboard is out of date.
 
 In the queries, `[RATE]` is the interval of `rate`, and every metric has a selector, at least `{}`.
-The generator adds the cluster that the user has chosen to each selector.
+The generator adds the cluster that the user has chosen to each selector. A further shard is a
+`cluster` such as shop/s2. On a dashboard with `all_shards`, the choice shop includes it. So a
+query there takes replicated values once for each `cluster`, and a node's name is not unique.
 
 Missing data must never look healthy. A panel shows 0 only while somebody reports, and is empty
 otherwise.
@@ -61,6 +63,8 @@ class Dashboard:
     panels: list[Panel]
     by_node: bool = False
     """Whether the user chooses a node."""
+    all_shards: bool = False
+    """Whether the choice of a cluster includes its further shards."""
     time: str = "1h"
     refresh: str = "30s"
 
@@ -82,6 +86,11 @@ def durations(metric: str, by: str, selector: str = "{}") -> dict[str, str]:
         f"{{{{{by}}}}} 99 %": quantile(0.99, metric, by, selector),
         f"{{{{{by}}}}} median": quantile(0.5, metric, by, selector),
     }
+
+
+def of_shards(query: str, by: str) -> str:
+    """Returns the sum over all shards of a value that every node of a shard reports."""
+    return f"sum by ({by}) (max by (cluster, {by}) ({query}))"
 
 
 def ratio(part: str, whole: str) -> str:
@@ -124,8 +133,9 @@ TROUBLE = (
 )
 NODES_DOWN = (
     "count("
-    'max by (node) (label_replace(rendezvous_raft_peer_connected{}, "node", "$1", "peer", "(.+)"))'
-    ' == 0 or max by (node) (up{job="rendezvous", role="node"}) == 0)'
+    "max by (cluster, node)"
+    ' (label_replace(rendezvous_raft_peer_connected{}, "node", "$1", "peer", "(.+)"))'
+    ' == 0 or max by (cluster, node) (up{job="rendezvous", role="node"}) == 0)'
 )
 
 WAIT_DURATION = Panel(
@@ -209,13 +219,13 @@ OPEN_BRANCHES = Panel(
     "short",
     "Writes that have not arrived in a region yet. The number follows the load. If it only grows,"
     " no monitor closes them, or the datastore does not replicate.",
-    {"{{region}}": "max by (region) (rendezvous_branches_open{})"},
+    {"{{region}}": of_shards("rendezvous_branches_open{}", "region")},
 )
 
 OVERVIEW = Dashboard(
     "overview",
     "Rendezvous: overview",
-    "Start here. If everything at the top is green, Rendezvous works.",
+    "Start here. If everything at the top is green, Rendezvous works, in all shards.",
     [
         Panel(
             "Alerts that fire",
@@ -231,14 +241,14 @@ OVERVIEW = Dashboard(
         alarm(
             "Nodes down",
             "short",
-            "One node of three may be down without harm. With two down, writes fail.",
+            "In all shards. One node of three may be down without harm. With two, the shard fails.",
             NODES_DOWN,
             red_from=1,
         ),
         alarm(
             "Nodes without a leader",
             "short",
-            "They cannot write. If it is all nodes, the cluster has no majority.",
+            "They cannot write. If it is all nodes of a shard, that shard has no majority.",
             "count(rendezvous_raft_has_leader{} == 0)",
             red_from=1,
         ),
@@ -256,9 +266,9 @@ OVERVIEW = Dashboard(
             "Regions without a monitor",
             "short",
             "Branches are open there, and nobody closes them. All waits for them time out.",
-            "count(max by (region) (rendezvous_branches_open{}) > 0"
-            " unless sum by (region) (rendezvous_subscribers{}) > 0"
-            " unless sum by (region) (rendezvous_subscription_group_members{}) > 0)",
+            "count(count by (region) (max by (cluster, region) (rendezvous_branches_open{}) > 0"
+            " unless sum by (cluster, region) (rendezvous_subscribers{}) > 0"
+            " unless sum by (cluster, region) (rendezvous_subscription_group_members{}) > 0))",
             red_from=1,
         ),
         alarm(
@@ -309,6 +319,7 @@ OVERVIEW = Dashboard(
             ),
         ),
     ],
+    all_shards=True,
 )
 
 WAITS_AND_BRANCHES = Dashboard(
@@ -339,10 +350,12 @@ WAITS_AND_BRANCHES = Dashboard(
             "One branch is closed once in each of its regions. If a region closes fewer than the"
             " others, its monitors or its datastore have a problem.",
             {
-                "registered by {{service}}": "max by (service)"
-                " (rate(rendezvous_branches_registered_total{}[RATE]))",
-                "closed in {{region}}": "max by (region)"
-                " (rate(rendezvous_branches_closed_total{}[RATE]))",
+                "registered by {{service}}": of_shards(
+                    "rate(rendezvous_branches_registered_total{}[RATE])", "service"
+                ),
+                "closed in {{region}}": of_shards(
+                    "rate(rendezvous_branches_closed_total{}[RATE])", "region"
+                ),
             },
         ),
         Panel(
@@ -350,9 +363,10 @@ WAITS_AND_BRANCHES = Dashboard(
             "ops",
             "settled: normal clean-up, ten minutes after the last activity. open: nobody closed the"
             " branches for an hour. Look for a missing monitor.",
-            {"{{state}}": "max by (state) (rate(rendezvous_requests_expired_total{}[RATE]))"},
+            {"{{state}}": of_shards("rate(rendezvous_requests_expired_total{}[RATE])", "state")},
         ),
     ],
+    all_shards=True,
 )
 
 MONITORS = Dashboard(
@@ -382,8 +396,11 @@ MONITORS = Dashboard(
             "Subscribed monitors",
             "short",
             "How many monitors receive the branches of a service and region. At 0, nobody closes"
-            " them. Run at least two.",
-            {"{{service}} in {{region}}": "sum by (service, region) (rendezvous_subscribers{})"},
+            " them. Run at least two. The shard with the fewest counts.",
+            {
+                "{{service}} in {{region}}": "min by (service, region)"
+                " (sum by (cluster, service, region) (rendezvous_subscribers{}))"
+            },
         ),
         Panel(
             "Branches that monitors look for",
@@ -426,6 +443,7 @@ MONITORS = Dashboard(
             ),
         ),
     ],
+    all_shards=True,
 )
 
 RAFT = Dashboard(
@@ -672,14 +690,15 @@ SCALING = Dashboard(
 DASHBOARDS = (OVERVIEW, WAITS_AND_BRANCHES, MONITORS, RAFT, NODE, CHAOS, SCALING)
 
 
-def with_cluster(query: str, *, by_node: bool) -> str:
+def with_cluster(query: str, dashboard: Dashboard) -> str:
     """Returns a query for Grafana, which inserts the user's choices."""
-    chosen = 'cluster="$cluster"' + (', node="$node"' if by_node else "")
+    chosen = 'cluster=~"$cluster(/.+)?"' if dashboard.all_shards else 'cluster="$cluster"'
+    chosen += ', node="$node"' if dashboard.by_node else ""
     query = re.sub(r"(?<=[a-zA-Z_])\{(\}?)", lambda m: f"{{{chosen}{m[1] or ', '}", query)
     return query.replace("[RATE]", "[$__rate_interval]")
 
 
-def panel_json(panel: Panel, number: int, x: int, y: int, *, by_node: bool) -> dict[str, Any]:
+def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) -> dict[str, Any]:
     """Returns a panel in the format of Grafana."""
     is_graph = panel.kind in {"timeseries", "state-timeline"}
     field_defaults: dict[str, Any] = {"unit": panel.unit}
@@ -720,8 +739,8 @@ def panel_json(panel: Panel, number: int, x: int, y: int, *, by_node: bool) -> d
         }
         options = {"colorMode": "background", "reduceOptions": {"calcs": ["lastNotNull"]}}
     else:
-        columns = ("alertname", "severity", "node", "region", "service", "datastore", "endpoint")
-        shown = {"pattern": f"^({'|'.join(columns)})$"}
+        columns = "alertname|severity|cluster|node|region|service|datastore|endpoint"
+        shown = {"pattern": f"^({columns})$"}
         transformations = [{"id": "filterFieldsByName", "options": {"include": shown}}]
     return {
         "id": number,
@@ -737,7 +756,7 @@ def panel_json(panel: Panel, number: int, x: int, y: int, *, by_node: bool) -> d
             {
                 "refId": chr(ord("A") + i),
                 "datasource": SOURCE,
-                "expr": with_cluster(query, by_node=by_node),
+                "expr": with_cluster(query, dashboard),
                 "legendFormat": legend,
                 "instant": not is_graph,
                 "range": is_graph,
@@ -799,7 +818,7 @@ def dashboard_json(dashboard: Dashboard) -> dict[str, Any]:
         "links": [others],
         "templating": {"list": variables},
         "panels": [
-            panel_json(panel, number, x, y, by_node=dashboard.by_node)
+            panel_json(panel, number, x, y, dashboard)
             for number, (panel, x, y) in enumerate(placed(dashboard.panels), 1)
         ],
     }

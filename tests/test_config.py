@@ -92,6 +92,27 @@ def test_every_setting_says_where_it_came_from(
     assert config.overriding_variables == ("RENDEZVOUS_REGION", "RENDEZVOUS_LIMITS__WAITERS_MAX")
 
 
+def test_the_values_in_use_include_those_that_follow_from_others(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(
+        'name = "n1"\ndata_dir = "d"\ntimers = {profile = "wan", rtt_max_ms = 160}\n[[members]]\n'
+        'name = "n1"\nregion = "eu"\ngrpc_address = "127.0.0.1:1"\nhttp_address = "127.0.0.1:2"\n'
+        'raft_address = "127.0.0.1:3"\n'
+    )
+    config = load_node_config(file, {"http_address": "127.0.0.1:4"})
+    found = {one.name: (one.value, one.origin) for one in config.in_force()}
+    assert found["region"] == ("eu", str(file))
+    assert found["grpc_address"] == ("127.0.0.1:1", str(file))
+    assert found["http_address"] == ("127.0.0.1:4", "flag")
+    assert found["raft_address"] == ("127.0.0.1:3", str(file))
+    assert found["timers.election_min_ms"] == (800, str(file))
+    assert found["limits.waiters_max"] == (config.node_limits().waiters_max, "default")
+    assert found["authorization"] == ("off", "default")
+    alone = {one.name: (one.value, one.origin) for one in load_node_config().in_force()}
+    assert alone["grpc_address"] == ("127.0.0.1:7600", "default")
+    assert alone["raft_address"] == (None, "default"), "a node in memory has no such port"
+
+
 def test_a_table_in_json_is_named_by_its_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RENDEZVOUS_LIMITS", '{"waiters_max": 7}')
     found = {one.name: one.origin for one in load_node_config().in_force()}

@@ -6,6 +6,7 @@ are known before the first one exists.
 
 from __future__ import annotations
 
+import hashlib
 import json
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
@@ -34,6 +35,8 @@ BALANCER, FIXED = 4, 32
 """The position of the gateways' load balancer, and the first one behind all fixed addresses."""
 LAYOUT_LENGTH_MAX = 256
 """The layout is stored in a tag, and AWS allows no longer ones."""
+HOOK = "gateway-ready"
+"""The lifecycle hook that a new gateway completes."""
 IDENTITY = "machine"
 """The name that every machine has for its own certificate."""
 
@@ -260,6 +263,12 @@ class Cluster(SettingsTable):
     def gateways(self) -> tuple[Machine, ...]:
         """One entry for each region that has gateways."""
         return tuple(region.gateway for region in self.regions if region.gateways)
+
+    @property
+    def gateway_group(self) -> str:
+        """The name of the gateways' template, group and balancer. AWS allows 32 characters."""
+        digest = hashlib.sha256(hashlib.sha256(self.cluster_id.encode()).digest())
+        return f"rendezvous-{digest.hexdigest()[:16]}"
 
     @property
     def is_elastic(self) -> bool:

@@ -34,7 +34,7 @@ from deploy.aws.account import (
     exists,
     listed,
 )
-from deploy.aws.cluster import IDENTITY, Machine, Region, UnusableFile
+from deploy.aws.cluster import HOOK, IDENTITY, Machine, Region, UnusableFile
 from deploy.aws.credentials import read_secret, secret_names, secrets
 from deploy.aws.network import firewall, network, peering, zone
 from deploy.aws.permissions import permissions, policy, role_name
@@ -282,6 +282,10 @@ def installation(account: Account, machine: Machine) -> str:
     parts = [(here / name).read_text(encoding="utf-8") for name in ("install.sh", own)]
     if machine.role != "dashboards":
         parts.append(packaged("install_service.sh"))
+    if machine.role == "gateway":
+        parts.append((here / "install_gateway.sh").read_text(encoding="utf-8"))
+        port = str(account.cluster.http_port)
+        values |= {"group": account.cluster.gateway_group, "hook": HOOK, "http_port": port}
     return shell_script(parts, values)
 
 

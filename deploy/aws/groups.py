@@ -7,6 +7,7 @@ either, and a cluster without gateways needs no permissions for the two other se
 from __future__ import annotations
 
 import base64
+import time
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -14,17 +15,24 @@ from typing import Any
 from botocore.exceptions import BotoCoreError, ClientError
 
 from deploy.aws import creation
-from deploy.aws.account import RELEASE_TAG, Account, Change, NotReady, Step, exists, listed
-from deploy.aws.cluster import Gateways, Machine, Region
+from deploy.aws.account import RELEASE_TAG, Account, Change, NotReady, Refused, Step, exists, listed
+from deploy.aws.cluster import HOOK, Gateways, Machine, Region
 
 TEMPLATE = "launch-template"
 INSTALLATION_S = 300
 """Until then, a new machine may be unhealthy, and its CPU time does not count as load."""
-
-
-def name_of(account: Account) -> str:
-    """Returns the name of the template, group and balancer. AWS allows 32 characters."""
-    return f"rendezvous-{creation.digest([account.cluster.cluster_id.encode()])}"
+LAUNCH_HOOK = {
+    "LifecycleHookName": HOOK,
+    "LifecycleTransition": "autoscaling:EC2_INSTANCE_LAUNCHING",
+    "HeartbeatTimeout": 900,
+    "DefaultResult": "ABANDON",
+}
+"""Keeps a new machine out of service until its installation reports a gateway that is ready. EC2's
+own health check passes on any machine that has booted."""
+STALL_S = 1_800
+"""A replacement that has made no progress for this long is cancelled."""
+POLL_S = 10
+REFRESH_ENDS = {"Successful", "Failed", "Cancelled", "RollbackFailed", "RollbackSuccessful"}
 
 
 def absent(account: Account) -> tuple[Machine, ...]:
@@ -73,11 +81,12 @@ class Group:
     def __init__(self, account: Account, region: Region) -> None:
         self.account, self.region = account, region
         self.wanted = region.gateways or Gateways()
-        self.name = name_of(account)
+        self.name = account.cluster.gateway_group
         self.ec2, self.elb, self.scaling = (
             account.client(service, region) for service in ("ec2", "elbv2", "autoscaling")
         )
         self._own = {"AutoScalingGroupName": self.name}
+        self._refresh_id = ""
         self._tags = account.tags(region.gateway.name)
 
     def steps(self) -> Iterator[Step]:
@@ -106,7 +115,13 @@ class Group:
         wanted = {"resource-id": template["id"], "key": RELEASE_TAG}
         releases = [tag["Value"] for tag in listed(self.ec2, "describe_tags", "Tags", wanted)]
         if releases != [self._release()["Value"]]:
-            yield self._title("rolling replacement"), partial(self._refresh, template["id"])
+            active = self._active_refresh()
+            if active and active["Status"] != "Cancelling" and releases == [self._begun()["Value"]]:
+                self._refresh_id = active["InstanceRefreshId"]  # an interrupted run has begun it
+            else:
+                start = partial(self._refresh, template["id"])
+                yield self._title("start of the replacement"), start
+            yield self._title("rolling replacement"), partial(self._await_refresh, template["id"])
 
     def removals(self, template: str) -> Iterator[Change]:
         """Yields the deletions of the parts that exist."""
@@ -221,6 +236,7 @@ class Group:
             VPCZoneIdentifier=self.account.id_of(self.region, "subnet", self.region.name),
             TargetGroupARNs=[self.targets_arn()],
             DefaultInstanceWarmup=INSTALLATION_S,
+            LifecycleHookSpecificationList=[LAUNCH_HOOK],
             Tags=[{**tag, "PropagateAtLaunch": False} for tag in self._tags],
         )
 
@@ -237,13 +253,56 @@ class Group:
             },
         )
 
+    def _begun(self) -> dict[str, str]:
+        """Returns the tag during a replacement. It differs from every release, also the old one."""
+        return {"Key": RELEASE_TAG, "Value": f"towards-{self._release()['Value']}"}
+
+    def _active_refresh(self) -> Any:
+        found = self.scaling.describe_instance_refreshes(**self._own)["InstanceRefreshes"]
+        return next((one for one in found if one["Status"] not in REFRESH_ENDS), None)
+
     def _refresh(self, template: str) -> None:
-        """Makes AWS replace the gateways, each after its successor has started."""
+        """Makes AWS replace the gateways, each after its successor is ready."""
+        if active := self._active_refresh():
+            if active["Status"] != "Cancelling":
+                self.scaling.cancel_instance_refresh(**self._own)
+            raise NotReady("AWS is cancelling the replacement of an earlier update")
+        self.ec2.create_tags(Resources=[template], Tags=[self._begun()])
         self.ec2.create_launch_template_version(
             LaunchTemplateId=template, LaunchTemplateData=self._template()
         )
+        # Only now: the template of a group without the hook may not complete it.
+        self.scaling.put_lifecycle_hook(**self._own, **LAUNCH_HOOK)
         preferences = {"MinHealthyPercentage": 100, "MaxHealthyPercentage": 150}
-        self.scaling.start_instance_refresh(**self._own, Preferences=preferences)
+        started = self.scaling.start_instance_refresh(**self._own, Preferences=preferences)
+        self._refresh_id = started["InstanceRefreshId"]
+
+    def _await_refresh(self, template: str) -> None:
+        """Blocks until all gateways are replaced.
+
+        Raises:
+            Refused: The new gateways do not become ready.
+        """
+        wanted = {**self._own, "InstanceRefreshIds": [self._refresh_id]}
+        progress, deadline = None, 0.0
+        while True:
+            listed_now = self.scaling.describe_instance_refreshes(**wanted)["InstanceRefreshes"]
+            (found,) = _shown(listed_now, "replacement")
+            if found["Status"] in REFRESH_ENDS:
+                break
+            if progress != (progress := found.get("PercentageComplete", 0)):
+                deadline = time.monotonic() + STALL_S
+            elif time.monotonic() >= deadline:
+                self.scaling.cancel_instance_refresh(**self._own)
+                break
+            time.sleep(POLL_S)
+        if found["Status"] != "Successful":
+            raise Refused(
+                f"{self._title('the new gateways have not become ready')} "
+                f"({found.get('StatusReason', found['Status'])}). The old ones that remain still "
+                "serve, but the group cannot grow. Look at the system log of a new machine, "
+                "correct the cause, and run `update` again."
+            )
         self.ec2.create_tags(Resources=[template], Tags=[self._release()])
 
     def _remove_group(self) -> None:

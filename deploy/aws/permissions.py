@@ -70,6 +70,11 @@ def policy(account: Account, machine: Machine) -> str:
         *(f"ec2messages:{action}" for action in COMMANDS),
     ]
     discovers = machine.role == "dashboards" and account.cluster.is_elastic
+    group = (
+        f"arn:aws:autoscaling:{region.aws_region}:{account.account_id}:autoScalingGroup:*:"
+        f"autoScalingGroupName/{account.cluster.gateway_group}"
+    )
+    reports = [allow(["autoscaling:CompleteLifecycleAction"], [group])]
     text = document(
         {**allow(["s3:ListBucket", "s3:GetObject"], [bucket, f"{bucket}/*"]), "Condition": own},
         allow(
@@ -78,6 +83,7 @@ def policy(account: Account, machine: Machine) -> str:
         ),
         allow(agent, ["*"]),
         *([allow(DISCOVERY, ["*"])] if discovers else ()),
+        *(reports if machine.role == "gateway" else ()),
         *(datastores(account, region) if machine.role == "monitor" else ()),
     )
     if len(text) > POLICY_LENGTH_MAX:

@@ -40,7 +40,7 @@ from werkzeug.serving import make_server
 
 OWN_PATHS = re.compile(
     r"(?<![\w.])/(?=etc/(rendezvous|systemd|prometheus|grafana|yum)"
-    r"|opt/rendezvous|var/lib/(rendezvous|prometheus)|var/log/cloud)"
+    r"|opt/rendezvous|var/lib/(rendezvous|prometheus|cloud)|var/log/cloud)"
 )
 """Where a path begins that each machine must have for itself."""
 DASHBOARDS = re.compile(rb"\.Value=[a-z0-9]+-dashboards(&|$)")
@@ -49,6 +49,10 @@ NO_DASHBOARDS = (
     b"<Response><Errors><Error><Code>Simulated</Code><Message>The simulation does not install "
     b"Prometheus and Grafana. Remove [dashboards] from the file.</Message></Error></Errors>"
     b"</Response>"
+)
+NO_REFRESH = (
+    b"<ErrorResponse><Error><Code>Simulated</Code><Message>The simulation cannot replace "
+    b"gateways.</Message></Error></ErrorResponse>"
 )
 PROGRAMS = {
     "aws": """#!/bin/sh
@@ -111,8 +115,9 @@ class SimulatedMachine:
         for name, text in PROGRAMS.items():
             (directory / "programs" / name).write_text(text, encoding="utf-8")
             (directory / "programs" / name).chmod(0o755)
-        for name in ("etc/systemd/system", "opt", "var/lib", "var/log"):
+        for name in ("etc/systemd/system", "opt", "var/lib/cloud/data", "var/log"):
             (directory / name).mkdir(parents=True)
+        (directory / "var/lib/cloud/data/instance-id").write_text(directory.name, encoding="ascii")
         self._environment = {
             **environment,
             "MACHINE": str(directory),
@@ -164,6 +169,8 @@ class SimulatedAws:
         os.environ.setdefault("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")  # thousands, and slow
         logging.getLogger("werkzeug").setLevel(logging.ERROR)  # not every call
         self.directory = Path(tempfile.mkdtemp(prefix="rendezvous-aws-"))
+        self.ready_gateways: set[str] = set()
+        """The instances that have completed their lifecycle hook."""
         self._moto = DomainDispatcherApplication(create_backend_app)
         self._machines: dict[str, SimulatedMachine] = {}
         self._commands: dict[str, Future[subprocess.CompletedProcess[str]]] = {}
@@ -221,6 +228,9 @@ class SimulatedAws:
         if b"Action=RunInstances" in body and DASHBOARDS.search(body):
             start("400 Bad Request", [])
             return [NO_DASHBOARDS]
+        if re.search(rb"Action=\w+InstanceRefresh", body):
+            start("400 Bad Request", [])
+            return [NO_REFRESH]
         request["wsgi.input"] = BytesIO(body)
         answers: Iterable[bytes] = self._moto(request, start)
         if re.search(rb"Action=(RunInstances|TerminateInstances|\w+AutoScalingGroup&)", body):
@@ -233,6 +243,9 @@ class SimulatedAws:
         machine, service, *_, source, target = words
         client = self._client(service, value["--region"])
         start("200 OK", [])
+        if service == "autoscaling":  # moto keeps no machine waiting for its lifecycle hook
+            self.ready_gateways.add(value["--instance-id"])
+            return []
         if service == "ssm":
             found = client.get_parameter(Name=value["--name"], WithDecryption=True)
             return [relocate(found["Parameter"]["Value"], machine).encode() + b"\n"]

@@ -157,7 +157,9 @@ def run(
         die_with(die_with_parent)
     node_config = load_config(session, config, overrides)
     if show_config:
-        print_settings(session, node_config)
+        from rendezvous_raft.server.process.memory import within_memory  # noqa: PLC0415
+
+        print_settings(session, within_memory(node_config))
         return
     # Loads the Raft engine.
     from rendezvous_raft.server.main import START_PATIENCE_S, run_node  # noqa: PLC0415

@@ -155,6 +155,9 @@ SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answ
 BRANCH_USES = _admin(
     "CountBranchUses", admin.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
 )
+CONSOLE_VIEW = _admin(
+    "GetConsoleView", admin.GetConsoleViewResponse, lambda answer: answer, CallKind.READ
+)
 FORGET_SERVICE = _admin(
     "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
 )

@@ -41,6 +41,8 @@ class Visibility:
     region: Region
     monitors: int
     """The members of groups on all nodes, and the monitors without a group on this node."""
+    lone_monitors: int
+    """Of these, the monitors without a group, which only this node knows."""
     lag_s: float | None
     """The age of the oldest monitored branch that is open there, by the clocks of two nodes. 0 if
     there is none. None while the search has not reached it."""
@@ -62,8 +64,6 @@ class WaitOverview:
 
     total: int
     oldest: tuple[BlockedWait, ...]
-    elsewhere: tuple[RequestId, ...]
-    """Some requests with blocked waits on other nodes. Only the leader knows them."""
 
 
 class Overview:
@@ -105,10 +105,12 @@ class Overview:
         for place in sorted(places):
             branch = oldest.get(place)
             lag_s = 0.0 if branch is None else max(1, now_ms - branch.at_ms) / 1000
+            lone = self._subscriptions.count_lone_monitors(*place)
             found.append(
                 Visibility(
                     *place,
-                    monitors=in_groups[place] + self._subscriptions.count_lone_monitors(*place),
+                    monitors=in_groups[place] + lone,
+                    lone_monitors=lone,
                     lag_s=lag_s if place in oldest else None,
                     request_id=None if branch is None else branch.request_id,
                 )
@@ -142,7 +144,6 @@ class Overview:
         return WaitOverview(
             total=len(self._waits),
             oldest=tuple(map(self._descriptions.describe_wait, firsts[:WAITS_MAX])),
-            elsewhere=tuple(dict.fromkeys(self._replicator.parked_elsewhere()[:WAITS_MAX])),
         )
 
 

@@ -33,10 +33,12 @@ from rendezvous_raft.server.api.authorization import Authorizer
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.health import HEALTH_SERVICE, HealthChecks, HealthService
-from rendezvous_raft.server.api.http import HttpServer, listen
+from rendezvous_raft.server.api.http import HttpServer, describe, listen
 from rendezvous_raft.server.api.routing import Routing
 from rendezvous_raft.server.api.rpcs import RpcHandlers
 from rendezvous_raft.server.compat import main_service, words23_service
+from rendezvous_raft.server.console.survey import Survey
+from rendezvous_raft.server.console.views import OwnViews
 from rendezvous_raft.server.descriptors import grpc_connections_max
 from rendezvous_raft.server.process.grpc_server import (
     create_grpc_server,
@@ -45,7 +47,7 @@ from rendezvous_raft.server.process.grpc_server import (
 )
 from rendezvous_raft.server.process.health_timer import HealthTimer
 from rendezvous_raft.server.process.lifecycle import Server
-from rendezvous_raft.server.process.memory import room_for_state
+from rendezvous_raft.server.process.memory import within_memory
 from rendezvous_raft.server.process.security import (
     LinkReports,
     client_credentials,
@@ -154,14 +156,6 @@ def product_version() -> str:
     return metadata.version(DISTRIBUTION)
 
 
-def _within_memory(config: NodeConfig) -> NodeConfig:
-    """Returns the settings with a limit on the state that fits into the memory of this process."""
-    state_bytes_max = min(config.node_limits().state_bytes_max, room_for_state())
-    return config.model_copy(
-        update={"limits": {**config.limits, "state_bytes_max": state_bytes_max}}
-    )
-
-
 async def build_server(config: NodeConfig) -> Server:
     """Builds a node of the metadata store and binds its ports. Nothing runs before `Server.start`.
 
@@ -192,7 +186,7 @@ async def build_member(
         make: returns the service on top of the engine.
         snapshot_policy: when the engine takes snapshots, if not as for the metadata store.
     """
-    config = _within_memory(config)
+    config = within_memory(config)
     metrics = Metrics.create(names_max=config.metrics_names_max)
     clock, logger = SystemClock(), logger_of(config)
     async with AsyncExitStack() as undo:
@@ -312,12 +306,14 @@ def _assemble(
         loop_idle_s=health_timer.loop_idle_s,
         engine_idle_s=engine_idle_s,
     )
+    views = store and _console_views(config, store, checks)
     routing = _add_handlers(
-        config, ports, checks, access, node=node, store=store, metrics=metrics, drain=drain
+        config, ports, checks, access, views, node=node, store=store, metrics=metrics, drain=drain
     )
     http = HttpServer(
         node=node,
         store=store,
+        survey=views and Survey(views, credentials=tls_files(config)),
         checks=checks,
         config=config,
         version=version,
@@ -347,11 +343,23 @@ def _assemble(
     )
 
 
+def _console_views(config: NodeConfig, store: Node, checks: HealthChecks) -> OwnViews:
+    return OwnViews(
+        store,
+        describe=partial(describe, store),
+        not_ready=lambda: checks.ready().failed,
+        warnings=tuple,
+        enforces_roles=config.authorization == "enforce",
+        facts={"cluster_id": config.cluster_id, "version": product_version()},
+    )
+
+
 def _add_handlers(
     config: NodeConfig,
     ports: BoundPorts,
     checks: HealthChecks,
     access: Access,
+    views: OwnViews | None,
     *,
     node: AnyMember,
     store: Node | None,
@@ -370,7 +378,7 @@ def _add_handlers(
     handlers = RpcHandlers(
         node=node, metrics=metrics.server, reporter=reporter, guard=authorizer.call
     )
-    admin_rpcs = admin_service.rpcs(node, store, checks, version=product_version())
+    admin_rpcs = admin_service.rpcs(node, store, checks, version=product_version(), views=views)
     ports.grpc_server.add_generic_rpc_handlers(
         (
             handlers.for_service(admin_service.DESCRIPTOR, admin_rpcs),

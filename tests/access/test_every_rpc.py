@@ -33,7 +33,7 @@ ALLOWED = {
         "Subscribe SubscribeBranches": {"monitor"},
         "CheckRequest CheckRequestByRegions CheckStatus FetchDependencies DescribeRequest"
         " WatchRequest GetNumPreventedInconsistencies": {"client", "viewer"},
-        "ListRequests GetClusterStatus GetDigest DescribeShard": {"viewer"},
+        "ListRequests GetClusterStatus GetDigest DescribeShard GetConsoleView": {"viewer"},
         "TakeSnapshot SaveSnapshot TransferLeadership InitCluster AddMember RemoveMember"
         " ForgetService PutShard SetShardNote CopyShardMap HandOverShard AdoptShard": set(),
     }.items()

@@ -240,16 +240,36 @@ def with_one_region(config: Path, setting: str) -> None:
 def test_gateways_follow_the_file_and_leave_nothing_behind(
     config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The simulation cannot replace the machines of a group, so that call has a stand-in."""
+    """The simulation cannot replace the machines of a group, so those calls have stand-ins."""
     ec2, elb, groups = (session.client(one, REGIONS[0]) for one in ("ec2", "elbv2", "autoscaling"))
-    refreshes: list[object] = []
-    monkeypatch.setattr(groups, "start_instance_refresh", lambda **call: refreshes.append(call))
+    refreshes: list[dict[str, str]] = []
+    outcome = {"Status": "Successful"}
+
+    def start(**call: str) -> dict[str, str]:
+        (hook,) = groups.describe_lifecycle_hooks(
+            AutoScalingGroupName=call["AutoScalingGroupName"]
+        )["LifecycleHooks"]
+        assert hook["DefaultResult"] == "ABANDON"
+        refreshes.insert(0, {"InstanceRefreshId": str(len(refreshes)), **outcome})
+        return refreshes[0]
+
+    stand_ins = {
+        "start_instance_refresh": start,
+        "describe_instance_refreshes": lambda **_: {
+            "InstanceRefreshes": [*map(dict, refreshes[:1])]
+        },
+        "cancel_instance_refresh": lambda **_: refreshes[0].update(Status="Cancelled"),
+    }
+    for name, stand_in in stand_ins.items():
+        monkeypatch.setattr(groups, name, stand_in)
+    monkeypatch.setattr("deploy.aws.groups.STALL_S", 0)
+    monkeypatch.setattr("deploy.aws.groups.POLL_S", 0)
     monkeypatch.setattr(Account, "_client", lambda _, *where: session.client(*where))
 
-    def update(old: str, new: str) -> str:
+    def update(old: str = "", new: str = "", status: int = 0) -> str:
         config.write_text(config.read_text("utf-8").replace(old, new), "utf-8")
         result = CliRunner().invoke(main, ["update", "--config", str(config), "--yes"])
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == status, result.output
         return result.output
 
     def target() -> float:
@@ -272,6 +292,16 @@ def test_gateways_follow_the_file_and_leave_nothing_behind(
     monkeypatch.setattr("deploy.aws.machines.updates", lambda _: ())
     next(config.parent.glob("*.whl")).write_bytes(b"another wheel")
     assert ["rolling replacement" in update("", "") for _ in range(2)] == [True, False]
+
+    # New gateways that never become ready fail the update, whether AWS gives up or not.
+    next(config.parent.glob("*.whl")).write_bytes(b"a broken wheel")
+    for outcome["Status"], end in (("Failed", "Failed"), ("InProgress", "Cancelled")):
+        assert "have not become ready" in update(status=1)
+        assert refreshes[0]["Status"] == end
+    # The template has the broken wheel, so going back to the last good one is a change too.
+    next(config.parent.glob("*.whl")).write_bytes(b"another wheel")
+    outcome["Status"] = "Successful"
+    assert "rolling replacement" in update()
     succeed("down", config)
     assert resources(session) == before
     assert not ec2.describe_launch_templates()["LaunchTemplates"]

@@ -104,6 +104,16 @@ def succeed(config: Path, *arguments: str) -> str:
     return result.output
 
 
+def test_a_gateway_reports_to_its_group_when_it_is_ready(aws: SimulatedAws, config: Path) -> None:
+    text = config.read_text("utf-8").replace('watches = "watches.toml"', "gateways = { min = 1 }")
+    config.write_text(text[: text.index('[[regions]]\nname = "us"')], "utf-8")
+    succeed(config, "up", "--yes")
+    while not aws.ready_gateways:
+        succeed(config, "logs", "eu-1")
+    (instance,) = [file.parent.name for file in aws.directory.glob("*/rendezvous-gateway.pid")]
+    assert aws.ready_gateways == {instance}
+
+
 def test_a_cluster_works_through_updates_and_the_loss_of_a_machine(
     aws: SimulatedAws,
     config: Path,

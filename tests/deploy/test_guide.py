@@ -146,7 +146,7 @@ def test_one_machine_grows_to_three(desk: Desk) -> None:
     first, more = commands_of("Start with one machine")
     operator = "shop/operator/env rendezvous"
     desk.run_with_next(first)
-    desk.run(f"{operator} branch register --service posts --region eu --request-id early")
+    desk.run(f"{operator} branch register --service posts --region eu --request early")
     desk.run_with_next(more)
     assert desk.run(f"{operator} cluster members").count("\tvoter") == 3
     assert "posts" in desk.run(f"{operator} request show early --endpoints 10.0.3.10:7600")

@@ -202,6 +202,7 @@ def test_a_shard_has_only_nodes_and_all_parts_reach_each_other() -> None:
     assert not [name for name in shard if name.startswith(("Deployment", "Horizontal"))]
     (scraped,) = shard["PodMonitor/shop-s2"]["spec"]["podMetricsEndpoints"]
     assert scraped["relabelings"][0] == {"targetLabel": "cluster", "replacement": "rendezvous/s2"}
+    assert 4 * int(scraped["interval"].removesuffix("s")) <= 60, "the scaler's default --window"
     owners = [one for name, one in (home | shard).items() if name.startswith(("Depl", "Stateful"))]
     assert len(owners) == 4
     for policy in (home["NetworkPolicy/shop"], shard["NetworkPolicy/shop-s2"]):

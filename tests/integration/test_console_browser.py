@@ -11,6 +11,7 @@ import signal
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from aiohttp.test_utils import TestServer
 from chromium import Page, chromium
 
 from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
 from rendezvous_raft.devcluster.node_process import fetch_status
@@ -33,6 +35,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 SCREENSHOTS = os.environ.get("CONSOLE_SCREENSHOTS")
 REGIONS = ("eu", "us", "ap")
 MARKUP = "<img src=x onerror=alert(1)>"
+OF_S2 = "01J8ABCDEFGHJKMNPQRSTVWXYZ@shard.s2"
 ODD_ID = "a/../b:c@d"
 
 
@@ -66,9 +69,9 @@ def in_background(stack: AsyncExitStack, call) -> asyncio.Task:
     return task
 
 
-async def monitor(client: AsyncClient, service: str, region: str) -> None:
+async def monitor(client: AsyncClient, service: str, region: str, shard: str) -> None:
     """A stand-in for a monitor, which subscribes and closes nothing."""
-    async with aclosing(client.subscribe(service, region, group="monitors")) as events:
+    async with aclosing(client.subscribe(service, region, group="monitors", shard=shard)) as events:
         async for _ in events:
             pass
 
@@ -104,7 +107,8 @@ async def stage_incident(stack: AsyncExitStack, client: AsyncClient) -> asyncio.
     for service in ("post-storage", "timeline", "search-index"):
         for region in REGIONS:
             for _ in range(0 if (service, region) == ("post-storage", "ap") else 2):
-                in_background(stack, monitor(client, service, region))
+                for shard in ("home", "s2"):
+                    in_background(stack, monitor(client, service, region, shard))
     request = {"request_id": "publish-4711"}
     for service, branch_id in (("post-storage", "post-81"), ("timeline", "feed-82")):
         await client.register_branch(service, regions=REGIONS, branch_id=branch_id, **request)
@@ -132,24 +136,41 @@ async def test_an_operator_sees_an_incident(
     name = (await fetch_status(cluster.nodes[0].http_address))["leader"]
     follower, victim, leader = sorted(cluster.nodes, key=lambda node: node.name == name)
     client = await stack.enter_async_context(AsyncClient(leader.grpc_address))
+    small = replace(settings, node_count=1, regions=("eu",), shard="s2")
+    shard = await stack.enter_async_context(DevCluster(small, report=lambda _event: None))
+    await ShardAdmin(AsyncClient, cluster.endpoints).add("s2", shard.endpoints)
+    (other,) = shard.nodes
+    await client.register_branch("posts", regions=["eu"], monitored=False, request_id=OF_S2)
     waiting = await stage_incident(stack, client)
 
-    # A follower does not know how another follower is, but it sees the leader's monitors.
-    await page.visit(f"http://{follower.http_address}/console/")
-    await page.text("#members .unknown", victim.name, "unknown")
-    await page.text("#services", "2 monitors", "no monitor seen")
-    await page.text("#waits", f"No wait is blocked at {follower.name}")
-    await save(page, "follower")
-    await page.leave()
-    assert_clean(page, f"http://{follower.http_address}/console/")
-
-    origin = f"http://{leader.http_address}/console/"
+    # A follower shows the other follower, and the monitors and the wait at the leader.
+    origin = f"http://{follower.http_address}/console/"
     await page.visit(f"{origin}#request=publish-4711")
     await page.text("#members .ok", leader.name, follower.name, victim.name, "leader", "lag ")
-    await page.text("#waits-title", f"Blocked waits at {leader.name}")
+    await page.text("#services", "2 monitors", "no monitor seen")
     reason = "post-81 of post-storage is open in ap for"
-    await page.text("#waits", "publish-4711", reason, f"no subscriber at {leader.name}")
+    advice = ("NO SUBSCRIBER: no monitor will close it", "branch close post-81 --region ap")
+    await page.text("#waits", "publish-4711", f"at {leader.name}", reason, *advice)
     await page.text("#request", "1 of 2 branches open", "eu closed after", "ap open for")
+    await page.text("#request", f"wait at {leader.name}", *advice)
+
+    # It also shows another shard, with its requests.
+    await page.text("#members .ok", other.name)
+    await page.evaluate(f"location.hash = new URLSearchParams({{request: {OF_S2!r}}})")
+    await page.text("#request", "shard s2", "1 of 1 branch open", "unmonitored")
+    await save(page, "follower")
+    assert_clean(page, origin)
+    shard.process(other.name).kill()
+    await page.text("#summary .bad", "shard s2 is down", "lags in ap")
+    await page.text("#members .bad", other.name, "DOWN")
+    await page.text("#request", "no node of the shard s2 is ready")
+    await page.text("#services .unknown", "2 monitors")
+    assert await page.text("#services .ok") == ""
+    await page.evaluate("location.hash = 'request=publish-4711'")
+    await page.text("#request", f"wait at {leader.name}")
+    await page.evaluate("document.activeElement.blur()")
+    await save(page, "console")
+    assert_clean(page, origin, but="status of 503")
 
     # A frozen member keeps its connections open.
     os.kill(cluster.process(victim.name).pid, signal.SIGSTOP)
@@ -157,33 +178,34 @@ async def test_an_operator_sees_an_incident(
         await page.text("#members .bad", victim.name, "DOWN")
     finally:
         cluster.process(victim.name).kill()
-    await page.text("#members .bad", victim.name, "DOWN", "connection refused")
+    await page.text("#members .bad", victim.name, "DOWN")
     await page.text("#summary .bad", f"{victim.name} in {victim.region} is down", "lags in ap")
     await page.text("#services .bad", "no monitor seen")
-    await save(page, "console")
+    await page.text("#waits", f"no answer from {victim.name}")
     await page.emulate(width=360, scheme="dark")
     assert await page.evaluate("document.documentElement.scrollWidth") == 360
     await save(page, "narrow-dark")
 
-    await client.close_branch("post-81", "ap")
+    await client.close_branch("post-81", "ap", request_id="publish-4711")
     await waiting
     await page.text("#waits", "No wait is blocked")
     await page.text("#request", "0 of 2 branches open")
     assert_clean(page, origin)
 
-    cluster.process(leader.name).kill()
-    await page.text(
-        ".stale #summary .bad", f"{leader.name} does not answer", "what you see is from"
-    )
-    await page.emulate(width=1200)
-    await save(page, "no-answer")
-    assert_clean(page, origin, but="net::ERR_")
-
     # Without a majority, nothing is green.
-    await page.visit(f"http://{follower.http_address}/console/")
-    await page.text("#summary .bad", f"{follower.name} is not ready", "no leader")
+    cluster.process(leader.name).kill()
+    await page.emulate(width=1200)
+    await page.text("#summary .bad", "shard home is down")
+    await page.text("#members .bad", "not ready", "no leader")
     assert await page.text(".ok") == ""
     await save(page, "no-majority")
+
+    cluster.process(follower.name).kill()
+    await page.text(
+        ".stale #summary .bad", f"{follower.name} does not answer", "what you see is from"
+    )
+    await save(page, "no-answer")
+    assert_clean(page, origin, but="net::ERR_")
 
 
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
@@ -211,7 +233,7 @@ async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
     # The focus survives a poll that changes the row.
     await page.evaluate("window.focused = document.activeElement")
     await client.register_branch(MARKUP, regions=["<i>eu"], branch_id="second", **names)
-    await page.text("#waits", "second of")
+    await page.text("#waits", "second of", "branch close second --region '<i>eu'")
     assert await page.evaluate("focused === document.activeElement")
     await page.press("Enter")
     await page.text("#request", ODD_ID, MARKUP, "tag </script><b>tag", "zone <u>")

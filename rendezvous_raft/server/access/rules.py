@@ -64,6 +64,12 @@ def _reads_for_doctor(caller: Caller, request: Any) -> bool:
     return bool(caller.services) and request.request_id.startswith(DOCTOR_PREFIX)
 
 
+def _is_member(caller: Caller, _request: Any) -> bool:
+    """A member's certificate has no role. A gateway's may forward too, but has one."""
+    identity = caller.identity
+    return identity is not None and identity.may_forward and identity.role is None
+
+
 def _branches(request: Any) -> int:
     return len(request.branches)
 
@@ -120,6 +126,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "ForgetService": _ADMINISTER,
         "GetShardMap": _FREE,
         "DescribeShard": _STATUS,
+        "GetConsoleView": Rule(Permission.BROWSE, _is_member),
         "CountBranchUses": Rule(Permission.CLOSE),
         "PutShard": _ADMINISTER,
         "SetShardNote": _ADMINISTER,

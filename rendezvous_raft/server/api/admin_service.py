@@ -7,10 +7,11 @@ import hashlib
 import math
 import os
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
-from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
+from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument, PermissionDenied
 from rendezvous_raft.limits import PAGE_SIZE_MAX
 from rendezvous_raft.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.node.calls import Freshness
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.server.api.health import HealthChecks
     from rendezvous_raft.server.api.rpcs import Call
+    from rendezvous_raft.server.console.views import OwnViews
 
 DESCRIPTOR = pb.DESCRIPTOR.services_by_name["AdminService"]
 LEADER_TIMEOUT_S = 10.0
@@ -42,7 +44,12 @@ version of everything that changes."""
 
 
 def rpcs(
-    node: AnyMember, store: Node | None, checks: HealthChecks, *, version: str
+    node: AnyMember,
+    store: Node | None,
+    checks: HealthChecks,
+    *,
+    version: str,
+    views: OwnViews | None = None,
 ) -> dict[str, Rpc]:
     """Returns every method of the service by its name in the proto.
 
@@ -51,6 +58,7 @@ def rpcs(
         store: the same node if it is a metadata store, else None.
         checks: the health checks of the node, for `GetClusterStatus`.
         version: version of the installed package, for `GetClusterStatus`.
+        views: what the node gives to the consoles of others. None: it has no console.
     """
     service = AdminService(node, store, checks, version=version)
     call_s = node.limits.call_timeout_ms_max / 1000
@@ -68,6 +76,7 @@ def rpcs(
         "RemoveMember": Rpc(service.remove_member, call_s),
         "ListServices": Rpc(service.list_services, call_s),
         "ForgetService": Rpc(service.forget_service, call_s),
+        "GetConsoleView": Rpc(partial(_console_view, views), call_s),
         **shards,
     }
 
@@ -206,6 +215,22 @@ class AdminService:
             deadline_s=call.deadline_s,
         )
         return pb.ForgetServiceResponse(regions=regions)
+
+
+async def _console_view(
+    views: OwnViews | None, request: pb.GetConsoleViewRequest, call: Call
+) -> pb.GetConsoleViewResponse:
+    """Returns this node's part of the console. Requests go only to a node that guards them too."""
+    del call
+    if views is None:
+        raise InvalidArgument("this node has no console")
+    with_requests = request.enforces_roles or not views.enforces_roles
+    if not request.request_id:
+        return pb.GetConsoleViewResponse(json=views.overview(with_requests=with_requests))
+    if not with_requests:
+        raise PermissionDenied("the request is on a node that enforces roles; open its console")
+    found = await views.request(request.request_id, request.page_token)
+    return pb.GetConsoleViewResponse(json=found)
 
 
 async def _no_shards(request: pb.GetShardMapRequest, call: Call) -> pb.GetShardMapResponse:

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import enum
 import html
-import json
 import os
 import platform
 import socket
@@ -30,7 +28,7 @@ from rendezvous_raft.server.api.convert import page_position
 from rendezvous_raft.server.api.fields import check_id
 from rendezvous_raft.server.api.http_tls import TlsListener
 from rendezvous_raft.server.console import views
-from rendezvous_raft.server.console.pacing import SharedAnswer, Turns
+from rendezvous_raft.shard_map import shard_of
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
 if TYPE_CHECKING:
@@ -39,11 +37,13 @@ if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
 
     from rendezvous_raft.config import NodeConfig
+    from rendezvous_raft.node.calls import RequestDescription
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.observability.metrics import MetricsRegistry, NodeMetrics
     from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.server.api.health import HealthChecks, HealthReport
+    from rendezvous_raft.server.console.survey import Survey
     from rendezvous_raft.tls.credentials import Credentials
 
 
@@ -129,6 +129,7 @@ class HttpServer:
         *,
         node: AnyMember,
         store: Node | None,
+        survey: Survey | None,
         checks: HealthChecks,
         config: NodeConfig,
         version: str,
@@ -141,6 +142,7 @@ class HttpServer:
         self._node = node
         self._store = store
         """The same node if it is a metadata store."""
+        self._survey = survey
         self._checks = checks
         self._config = config
         self._version = version
@@ -153,9 +155,6 @@ class HttpServer:
         self._access = access
         self._credentials = credentials
         self._tls: TlsListener | None = None
-        self._cluster = SharedAnswer(partial(self._console_data, with_requests=False))
-        self._overview = SharedAnswer(partial(self._console_data, with_requests=True))
-        self._request_turns = Turns()
 
     async def start(self, listener: socket.socket) -> None:
         """Starts to serve on a socket from `listen`."""
@@ -187,6 +186,8 @@ class HttpServer:
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
+        if self._survey is not None:
+            await self._survey.close()
 
     def application(self) -> web.Application:
         """Returns the routes."""
@@ -243,6 +244,10 @@ class HttpServer:
             raise errors.NotFound("only a metadata store has this page; see /statusz")
         return self._store
 
+    def _console(self) -> Survey:
+        self._metadata_store()
+        return cast("Survey", self._survey)
+
     async def index(self, request: web.Request) -> web.Response:
         """Answers with links to the other pages."""
         del request
@@ -294,22 +299,17 @@ class HttpServer:
     async def request(self, request: web.Request) -> web.Response:
         """Answers with a request, its branches and its waiters, as this node knows them.
 
+        For a request of another shard, the nodes of that shard answer.
+
         `?page_token=N` continues with the branches after those of an earlier answer, which gives N
         as `next_position`.
         """
-        return await self._describe(request.match_info["request_id"], request)
-
-    async def _describe(self, request_id: str, request: web.Request) -> web.Response:
-        query = DescriptionQuery(
-            RequestId(check_id(request_id, "request_id")),
-            position=page_position(request.query.get("page_token", "")),
-            freshness=Freshness(Consistency.LOCAL),
-        )
-        deadline_s = self._node.clock.monotonic_s() + self._node.limits.call_timeout_ms_max / 1000
+        store, request_id = self._metadata_store(), request.match_info["request_id"]
+        page_token, shards = request.query.get("page_token", ""), store.shards
         # Indenting the text would take five times as long.
-        return _json(
-            await self._metadata_store().describe(query, deadline_s=deadline_s), indent=None
-        )
+        if shards.map.version and shard_of(request_id) != shards.name:
+            return _json(await self._console().request(request_id, page_token), indent=None)
+        return _json(await describe(store, request_id, page_token), indent=None)
 
     async def console_redirect(self, request: web.Request) -> web.Response:
         """Adds the slash. The location is relative, because a proxy may have added a prefix."""
@@ -325,26 +325,18 @@ class HttpServer:
     async def console_cluster(self, request: web.Request) -> web.Response:
         """Answers with the members and the services."""
         del request
-        return _json_bytes(self._cluster.get())
+        return _json_bytes(await self._console().overview(with_requests=False))
 
     async def console_overview(self, request: web.Request) -> web.Response:
         """Answers with the same, and with the blocked waits and the requests that lag."""
         del request
-        return _json_bytes(self._overview.get())
+        return _json_bytes(await self._console().overview(with_requests=True))
 
     async def console_request(self, request: web.Request) -> web.Response:
-        """Answers like `request` for `?id=ID`. In a path, browsers would change the id `a/../b`."""
-        async with self._request_turns.take():
-            return await self._describe(request.query.get("id", ""), request)
-
-    def _console_data(self, *, with_requests: bool) -> bytes:
-        data = views.overview(self._metadata_store(), with_requests=with_requests) | {
-            "cluster_id": self._config.cluster_id,
-            "version": self._version,
-            "scheme": "https" if self._config.http_tls else "http",
-            "not_ready": self._checks.ready().failed,
-        }
-        return _encode(data, indent=None)
+        """Answers with `?id=ID` as all nodes see it. In a path, browsers would change `a/../b`."""
+        console, request_id = self._console(), check_id(request.query.get("id", ""), "request_id")
+        found = await console.request(request_id, request.query.get("page_token", ""))
+        return _json(found, indent=None)
 
     def _status(self) -> dict[str, object]:
         status, statistics = self._node.status(), self._node.statistics()
@@ -404,6 +396,17 @@ class HttpServer:
         }
 
 
+async def describe(node: Node, request_id: str, page_token: str) -> RequestDescription:
+    """Describes a request of the local replica, also on a node without a leader."""
+    query = DescriptionQuery(
+        RequestId(check_id(request_id, "request_id")),
+        position=page_position(page_token),
+        freshness=Freshness(Consistency.LOCAL),
+    )
+    deadline_s = node.clock.monotonic_s() + node.limits.call_timeout_ms_max / 1000
+    return await node.describe(query, deadline_s=deadline_s)
+
+
 def _excluded(request: web.Request) -> frozenset[str]:
     """Returns the names of the checks that `?exclude=NAME` leaves out."""
     return frozenset(request.query.getall("exclude", []))
@@ -414,24 +417,9 @@ def _http_status(error: errors.RendezvousError) -> int:
 
 
 def _json(body: object, *, status: int = 200, indent: int | None = 2) -> web.Response:
-    return _json_bytes(_encode(body, indent=indent), status=status)
+    return _json_bytes(views.encode(body, indent=indent), status=status)
 
 
 def _json_bytes(body: bytes, *, status: int = 200) -> web.Response:
     headers = {**_HEADERS, "Content-Type": "application/json; charset=utf-8"}
     return web.Response(body=body, status=status, headers=headers)
-
-
-def _encode(body: object, *, indent: int | None) -> bytes:
-    return (json.dumps(body, indent=indent, ensure_ascii=False, default=_plain) + "\n").encode()
-
-
-def _plain(value: object) -> object:
-    """Converts an enum, bytes or a dataclass to a value that JSON has."""
-    if isinstance(value, enum.Enum):
-        return value.value
-    if isinstance(value, bytes):
-        return value.decode("utf-8", "backslashreplace")
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    raise TypeError(f"JSON has no {type(value).__name__}")

@@ -1,18 +1,25 @@
-"""What the console shows: its files, and the data that its script asks for.
+"""The files of the console, and what one node contributes to its page.
 
-The data is not a stable interface. `/statusz` and `/requests/<id>` are.
+Nodes send these views to each other, so a later version may add fields but must keep the old ones.
+For other programs, only `/statusz` and `/requests/<id>` are stable.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
-from functools import cache
+import dataclasses
+import enum
+import json
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from importlib import resources
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.server.console.pacing import SharedAnswer, Turns
 from rendezvous_raft.types import Role
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.node.ports import ClusterStatus, MemberStatus
 
@@ -39,23 +46,81 @@ def read_file(path: str) -> tuple[bytes, str]:
     return file.read_bytes(), content_type
 
 
-def overview(node: Node, *, with_requests: bool) -> dict[str, object]:
-    """Returns the members and the services. Only `with_requests` adds waits and request ids."""
-    status, services = node.status(), node.overview.services()
-    return {
-        "name": status.name,
-        "region": status.region,
-        "leader": status.leader,
-        "term": status.term,
-        "durability": status.durability,
-        "now_ms": node.clock.wall_ms(),
-        "members": members(status),
-        "places": [
-            place if with_requests else replace(place, request_id=None) for place in services.places
-        ],
-        "has_more_places": services.has_more,
-        "waits": node.overview.waits() if with_requests else None,
-    }
+class OwnViews:
+    """What this node knows, as JSON for its own console and for those of the other nodes.
+
+    Args:
+        node: The node.
+        describe: Describes a request of the local replica, given its id and a page token.
+        not_ready: Returns the readiness checks that fail.
+        warnings: Returns what needs attention although the node is ready.
+        enforces_roles: Whether `authorization` is `enforce`.
+        facts: What the header of the page shows besides the name of the node.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        *,
+        describe: Callable[[str, str], Awaitable[object]],
+        not_ready: Callable[[], Sequence[str]],
+        warnings: Callable[[], Sequence[str]],
+        enforces_roles: bool,
+        facts: dict[str, str],
+    ) -> None:
+        self.enforces_roles = enforces_roles
+        self._node = node
+        self._describe = describe
+        self._not_ready = not_ready
+        self._warnings = warnings
+        self._facts = facts
+        self._answers = {
+            wanted: SharedAnswer(partial(self._overview, with_requests=wanted))
+            for wanted in (False, True)
+        }
+        self._request_turns = Turns()
+
+    def heading(self) -> dict[str, object]:
+        """Returns what the page says about the node that serves it."""
+        status = self._node.status()
+        own = {"name": status.name, "region": status.region, "durability": status.durability}
+        return {**self._facts, **own}
+
+    def overview(self, *, with_requests: bool = True) -> bytes:
+        """Returns members, services and shards. Only `with_requests` adds waits and request ids."""
+        return self._answers[with_requests].get()
+
+    async def request(self, request_id: str, page_token: str) -> bytes:
+        """Returns a request of the local replica. Blocks while other viewers have their turn."""
+        async with self._request_turns.take():
+            return encode(await self._describe(request_id, page_token))
+
+    def _overview(self, *, with_requests: bool) -> bytes:
+        node = self._node
+        status, services = node.status(), node.overview.services()
+        view = {
+            "name": status.name,
+            "region": status.region,
+            "identity": status.identity,
+            "shard": node.shards.name,
+            "map": node.shards.map.shards,
+            "map_version": node.shards.map.version,
+            "leader": status.leader,
+            "term": status.term,
+            "revision": status.revision,
+            "lag": _own_lag(status),
+            "now_ms": node.clock.wall_ms(),
+            "not_ready": self._not_ready(),
+            "warnings": self._warnings(),
+            "members": members(status),
+            "places": [
+                place if with_requests else dataclasses.replace(place, request_id=None)
+                for place in services.places
+            ],
+            "has_more_places": services.has_more,
+            "waits": node.overview.waits() if with_requests else None,
+        }
+        return encode(view)
 
 
 def members(status: ClusterStatus) -> list[dict[str, object]]:
@@ -64,13 +129,11 @@ def members(status: ClusterStatus) -> list[dict[str, object]]:
         {
             "name": member.name,
             "region": member.region,
-            "http_address": member.http_address,
+            "grpc_address": member.grpc_address,
             "standing": member.standing,
             "health": _health(status, member),
             "lag": _lag(status, member),
-            "connected": member.connected,
             "problem": member.problem,
-            "silent_s": member.silent_s,
         }
         for member in status.members
     ]
@@ -93,7 +156,27 @@ def _lag(status: ClusterStatus, member: MemberStatus) -> int | None:
     if status.leader is None or status.halted:
         return None
     if member.name == status.name:
-        return max(max(status.commit_index, status.leader_commit_index) - status.applied_index, 0)
+        return _own_lag(status)
     if status.role is Role.LEADER and member.match_index:
         return max(status.commit_index - member.match_index, 0)
     return None
+
+
+def _own_lag(status: ClusterStatus) -> int:
+    return max(max(status.commit_index, status.leader_commit_index) - status.applied_index, 0)
+
+
+def encode(body: object, *, indent: int | None = None) -> bytes:
+    """Returns JSON for values that may contain enums, bytes and dataclasses."""
+    return (json.dumps(body, indent=indent, ensure_ascii=False, default=_plain) + "\n").encode()
+
+
+def _plain(value: object) -> object:
+    """Converts an enum, bytes or a dataclass to a value that JSON has."""
+    if isinstance(value, enum.Enum):
+        return value.value
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "backslashreplace")
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    raise TypeError(f"JSON has no {type(value).__name__}")

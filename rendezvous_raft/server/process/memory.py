@@ -7,6 +7,8 @@ import resource
 from collections.abc import Iterator
 from pathlib import Path
 
+from rendezvous_raft.config import NodeConfig
+
 STATE_SHARE = 0.4
 """The part of the free memory that the state may take. While a node installs a snapshot, it holds
 two states. The rest is for the log, the calls in progress and the gaps between objects."""
@@ -15,6 +17,14 @@ ADDRESSES_RESERVED = 256 * 1024 * 1024
 """Bytes of address space for threads that start later. They reserve much more than they use."""
 LEFT_MIN = 64 * 1024 * 1024
 """What a node needs for everything besides its code."""
+
+
+def within_memory(config: NodeConfig) -> NodeConfig:
+    """Returns the settings with a limit on the state that fits into the memory of this process."""
+    state_bytes_max = min(config.node_limits().state_bytes_max, room_for_state())
+    return config.model_copy(
+        update={"limits": {**config.limits, "state_bytes_max": state_bytes_max}}
+    )
 
 
 def room_for_state(root: Path = Path("/")) -> int:

@@ -12,6 +12,8 @@ spec:
     matchLabels: {{- include "rendezvous.labels" . | nindent 6 }}
   podMetricsEndpoints:
     - port: http
+      # The scaler needs four scrapes in its --window, which is 1m by default.
+      interval: 15s
       # Some metrics say themselves to which region they belong.
       honorLabels: true
       relabelings:

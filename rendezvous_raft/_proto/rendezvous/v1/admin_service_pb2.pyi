@@ -827,6 +827,60 @@ class GetShardMapResponse(_message.Message):
 Global___GetShardMapResponse: _TypeAlias = GetShardMapResponse  # noqa: Y015
 
 @_typing.final
+class GetConsoleViewRequest(_message.Message):
+    """Request of GetConsoleView."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    ENFORCES_ROLES_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """The request to describe; empty: the members, the services and the blocked waits."""
+    page_token: _builtins.str
+    """Where the branches of that request continue; empty: at the first."""
+    enforces_roles: _builtins.bool
+    """Whether the caller shows requests only to those whose role allows it. A node that enforces
+    roles gives no requests to a caller that does not.
+    """
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        page_token: _builtins.str = ...,
+        enforces_roles: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforces_roles", b"enforces_roles", "page_token", b"page_token", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetConsoleViewRequest: _TypeAlias = GetConsoleViewRequest  # noqa: Y015
+
+@_typing.final
+class GetConsoleViewResponse(_message.Message):
+    """Response of GetConsoleView."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JSON_FIELD_NUMBER: _builtins.int
+    json: _builtins.bytes
+    """An object in JSON. It serves only the console, and is no interface for other programs."""
+    def __init__(
+        self,
+        *,
+        json: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["json", b"json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetConsoleViewResponse: _TypeAlias = GetConsoleViewResponse  # noqa: Y015
+
+@_typing.final
 class CountBranchUsesRequest(_message.Message):
     """Request of CountBranchUses."""
 

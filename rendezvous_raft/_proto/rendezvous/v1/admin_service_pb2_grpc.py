@@ -96,6 +96,11 @@ class AdminServiceStub(object):
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.SerializeToString,
                 response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.FromString,
                 _registered_method=True)
+        self.GetConsoleView = channel.unary_unary(
+                '/rendezvous.v1.AdminService/GetConsoleView',
+                request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewRequest.SerializeToString,
+                response_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewResponse.FromString,
+                _registered_method=True)
         self.CountBranchUses = channel.unary_unary(
                 '/rendezvous.v1.AdminService/CountBranchUses',
                 request_serializer=rendezvous_dot_v1_dot_admin__service__pb2.CountBranchUsesRequest.SerializeToString,
@@ -230,6 +235,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetConsoleView(self, request, context):
+        """Returns this node's part of what the console shows. Nodes call it on each other.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CountBranchUses(self, request, context):
         """Counts the requests of a shard that use some branch ids, with every acknowledged change.
 
@@ -344,6 +356,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DescribeShard,
                     request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.FromString,
                     response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.SerializeToString,
+            ),
+            'GetConsoleView': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetConsoleView,
+                    request_deserializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewRequest.FromString,
+                    response_serializer=rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewResponse.SerializeToString,
             ),
             'CountBranchUses': grpc.unary_unary_rpc_method_handler(
                     servicer.CountBranchUses,
@@ -701,6 +718,33 @@ class AdminService(object):
             '/rendezvous.v1.AdminService/DescribeShard',
             rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardRequest.SerializeToString,
             rendezvous_dot_v1_dot_admin__service__pb2.DescribeShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetConsoleView(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/rendezvous.v1.AdminService/GetConsoleView',
+            rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewRequest.SerializeToString,
+            rendezvous_dot_v1_dot_admin__service__pb2.GetConsoleViewResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -77,6 +77,8 @@ class AdminServiceStub:
     """Returns the newest map of the shards that this node has. Works without a leader."""
     DescribeShard: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeShardRequest, _admin_service_pb2.DescribeShardResponse]
     """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+    GetConsoleView: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetConsoleViewRequest, _admin_service_pb2.GetConsoleViewResponse]
+    """Returns this node's part of what the console shows. Nodes call it on each other."""
     CountBranchUses: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CountBranchUsesRequest, _admin_service_pb2.CountBranchUsesResponse]
     """Counts the requests of a shard that use some branch ids, with every acknowledged change.
 
@@ -153,6 +155,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns the newest map of the shards that this node has. Works without a leader."""
     DescribeShard: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeShardRequest, _admin_service_pb2.DescribeShardResponse]  # type: ignore[assignment]
     """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+    GetConsoleView: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetConsoleViewRequest, _admin_service_pb2.GetConsoleViewResponse]  # type: ignore[assignment]
+    """Returns this node's part of what the console shows. Nodes call it on each other."""
     CountBranchUses: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CountBranchUsesRequest, _admin_service_pb2.CountBranchUsesResponse]  # type: ignore[assignment]
     """Counts the requests of a shard that use some branch ids, with every acknowledged change.
 
@@ -298,6 +302,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.DescribeShardResponse, _abc.Awaitable[_admin_service_pb2.DescribeShardResponse]]:
         """Returns what the cluster of this node knows as a shard, with every acknowledged change."""
+
+    @_abc_1.abstractmethod
+    def GetConsoleView(
+        self,
+        request: _admin_service_pb2.GetConsoleViewRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.GetConsoleViewResponse, _abc.Awaitable[_admin_service_pb2.GetConsoleViewResponse]]:
+        """Returns this node's part of what the console shows. Nodes call it on each other."""
 
     @_abc_1.abstractmethod
     def CountBranchUses(

@@ -1,10 +1,10 @@
-// Polls the node that served this page, and draws its answers.
+// Polls the node that served this page, and draws its answers. That node asks all others.
 //
 // Clients choose the names of services, regions and tags. They only ever become text nodes: the
 // Content-Security-Policy forbids every way to turn a string into HTML.
 
 const POLL_MS = 1000;
-const TIMEOUT_MS = 4000;
+const TIMEOUT_MS = 6000;
 const LAG_WARN_S = 5;
 const LAG_BAD_S = 60;
 const ENTRIES_WARN = 1000;
@@ -73,51 +73,51 @@ function requestLink(id, text = el("code", id), position = 0) {
 
 // Members
 
-function memberTile(member, view) {
-  const isSelf = member.name === view.name;
-  const leads = member.name === view.leader;
-  let level = { up: "ok", down: "bad" }[member.health] ?? "unknown";
-  let state = { up: leads ? "★ leader" : "follower", down: "✕ DOWN" }[member.health] ?? "? unknown";
-  let detail = member.lag === null ? "lag unknown" : `lag ${count(member.lag, "entry", "entries")}`;
-  if (member.health === "down") {
-    detail = member.problem ?? (member.silent_s ? `silent for ${duration(member.silent_s)}` : "");
-    detail ||= `no connection from ${view.name}`;
-  } else if (member.health === "unknown") {
-    detail = member.connected ? "connected; state and lag unknown" : "not connected";
-  } else if (isSelf && view.not_ready.length) {
-    [level, state] = ["bad", "✕ not ready"];
-  } else if (member.lag > ENTRIES_WARN) {
-    level = "warn";
-  } else if (member.health === "up" && leads) {
-    detail = `term ${view.term}`;
-  }
-  const facts = [isSelf && "this node", member.standing !== "voter" && member.standing];
+const isSharded = (view) => view.shards.length > 1;
+const allMembers = (view) => view.shards.flatMap((shard) => shard.members);
+
+function memberTile(member, shard) {
+  const leads = member.name === shard.leader;
+  let [level, state] = {
+    up: ["ok", leads ? "★ leader" : "follower"],
+    not_ready: ["bad", "✕ not ready"],
+    down: ["bad", "✕ DOWN"],
+  }[member.health] ?? ["unknown", "? unknown"];
+  if (level === "ok" && (member.lag > ENTRIES_WARN || member.warnings.length)) level = "warn";
+  const lag = member.lag === null ? "lag unknown" : `lag ${count(member.lag, "entry", "entries")}`;
+  const facts = [
+    member.health === "up" && (leads ? `term ${shard.term}` : lag),
+    member.problem,
+    member.is_own && "this node",
+    member.standing !== "voter" && member.standing,
+  ];
   return el(
     `li.tile.${level}`,
     el("div.name", el("b", member.name), el("b", state)),
-    el("small", [detail, ...facts].filter(Boolean).join(" · ")),
+    el("small", facts.filter(Boolean).join(" · ")),
+    member.warnings.map((text) => el("small", `▲ ${text}`)),
   );
 }
 
-function leaderLink(view) {
-  const address = view.members.find((member) => member.name === view.leader)?.http_address;
-  if (!/^[\w.:[\]-]+$/.test(address ?? "")) return view.leader;
-  return el("a", { href: `${view.scheme}://${address}/console/` }, view.leader);
+function shardTiles(shard, view) {
+  const regions = [...new Set(shard.members.map((member) => member.region))];
+  const tiles = (region) =>
+    shard.members.filter((one) => one.region === region).map((one) => memberTile(one, shard));
+  const state = shard.health === "down" ? el("span.alarm", "✕ DOWN") : shard.state;
+  return [
+    isSharded(view) && el("p.shard", el("b", `Shard ${shard.name}`), " · ", state),
+    el("div.regions", regions.map((r) => el("div", el("h3", named(r)), el("ul", tiles(r))))),
+  ];
 }
 
 function drawMembers(view) {
-  const regions = [...new Set(view.members.map((member) => member.region))];
-  const tiles = (region) =>
-    view.members.filter((one) => one.region === region).map((one) => memberTile(one, view));
   draw(
     "members",
-    el("div.regions", regions.map((r) => el("div", el("h3", named(r)), el("ul", tiles(r))))),
+    view.shards.map((shard) => el("div", shardTiles(shard, view))),
     el(
       "p.note",
-      view.members.some((member) => member.health === "down") &&
+      allMembers(view).some((member) => member.health === "down") &&
         `DOWN means that ${view.name} cannot reach the member, or gets no answer. `,
-      view.leader && view.leader !== view.name &&
-        ["The leader, ", leaderLink(view), ", knows the state and lag of the other followers."],
       view.durability === "memory" && "This node keeps its state in memory only.",
     ),
   );
@@ -126,16 +126,15 @@ function drawMembers(view) {
 // Services
 
 function placeLevel(place, view) {
-  if (place.lag_s === null || view.not_ready.length) return "unknown";
   if (place.lag_s >= (place.monitors ? LAG_BAD_S : LAG_WARN_S)) return "bad";
   if (place.lag_s >= LAG_WARN_S) return "warn";
-  return place.monitors ? "ok" : "unknown";
+  return place.monitors && place.is_lag_known && view.is_lag_complete ? "ok" : "unknown";
 }
 
 function placeTile(place, view) {
   if (!place) return el("small", "–");
   let lag = place.lag_s ? duration(place.lag_s) : "nothing open";
-  if (place.lag_s === null) lag = "? unknown";
+  if (!place.is_lag_known && !place.lag_s) lag = "? unknown";
   const level = placeLevel(place, view);
   const mark = { bad: "✕ ", warn: "▲ " }[level];
   return el(
@@ -147,7 +146,8 @@ function placeTile(place, view) {
 
 function drawServices(view) {
   if (!view.places.length) {
-    return draw("services", el("p", "No monitor has subscribed, and no monitored branch is open."));
+    const none = "No monitor has subscribed, and no monitored branch is open.";
+    return draw("services", el("p", view.is_lag_complete ? none : "Unknown: a shard is not ready."));
   }
   const rank = (place) => ["bad", "warn"].includes(placeLevel(place, view));
   const rows = new Map(); // the services that lag come first
@@ -155,7 +155,7 @@ function drawServices(view) {
     if (!rows.has(service)) rows.set(service, new Map());
   }
   for (const place of view.places) rows.get(place.service).set(place.region, place);
-  const ofMembers = view.members.map((member) => member.region);
+  const ofMembers = allMembers(view).map((member) => member.region);
   const used = new Set([...view.places.filter(rank), ...view.places].map((p) => p.region));
   const shown = [...used].slice(0, COLUMNS_MAX).sort();
   const regions = [...new Set([...ofMembers.filter((r) => shown.includes(r)), ...shown])];
@@ -171,8 +171,8 @@ function drawServices(view) {
     scrolling("Services", el("table.matrix", columns, el("tbody", [...rows].map(row)))),
     el(
       "p.note",
-      `Age of the oldest open branch. ${view.name} sees the monitors that are in a group,`,
-      " and those connected to it.",
+      `Age of the oldest open branch${isSharded(view) ? " in any shard" : ""}.`,
+      !view.is_lag_complete && el("b", " The lag in a shard that is not ready is unknown."),
       (view.has_more_places || used.size > COLUMNS_MAX) &&
         el("b", " More services or regions exist than fit here."),
     ),
@@ -196,24 +196,18 @@ function scopeText(scope) {
 const placeName = (branch, part) =>
   part.region || (branch.kind === "global" ? "everywhere" : "no region");
 
-/** Says who will close a branch in a region. */
-function closer(branch, part, view) {
-  if (!branch.monitored || branch.kind === "regionless") return "unmonitored: close it by hand";
-  if (part.subscribers) return `${count(part.subscribers, "subscriber")} at ${view.name}`;
-  const isWatched = view.places.some(
-    (p) => p.monitors && p.service === branch.service && [p.region, ""].includes(part.region),
-  );
-  const text = `no subscriber at ${view.name}`;
-  return isWatched ? `${text}, but the service has monitors` : el("span.alarm", text);
-}
+/** Says who will close a branch in a region, and what to do if nobody does. */
+const closer = (part) => el(part.is_alarm ? "span.alarm" : "span", part.closer);
+const advice = (part) => el("small", part.advice, " ", el("code.command", part.command));
 
-function reasons({ first, holders }, view) {
+function reasons({ first, holders, now_ms: now }) {
   const lines = holders.flatMap((branch) =>
     branch.regions.map((part) => [
       el("code", branch.branch_id), " of ", named(branch.service), " is open ",
       part.region && "in ", named(placeName(branch, part)),
-      ` for ${duration((view.now_ms - branch.registered_at_ms) / 1000)} · `,
-      closer(branch, part, view),
+      ` for ${duration((now - branch.registered_at_ms) / 1000)} · `,
+      closer(part),
+      advice(part),
     ]),
   );
   if (first.held_by_more || first.held_by.length > holders.length) lines.push("and more branches");
@@ -226,20 +220,20 @@ function reasons({ first, holders }, view) {
 }
 
 function drawWaits(view) {
-  draw("waits-title", `Blocked waits at ${view.name}`);
   if (!view.waits) return draw("waits", el("p", "Not shown without the role viewer."));
-  const { total, oldest, elsewhere } = view.waits;
+  const { total, oldest, missing } = view.waits;
   const row = (wait) =>
     el(
       "tr",
       el(
         "td",
         el("b", duration(wait.first.blocked_for_s)),
-        wait.count > 1 && el("small", count(wait.count, "wait")),
+        el("small", wait.count > 1 && `${count(wait.count, "wait")} `, `at ${wait.first.node}`),
+        isSharded(view) && el("small", `shard ${wait.shard}`),
       ),
       el("td", requestLink(wait.request_id)),
       el("td", scopeText(wait.first.scope)),
-      el("td", reasons(wait, view)),
+      el("td", reasons(wait)),
     );
   const hidden = total - oldest.reduce((sum, wait) => sum + wait.count, 0);
   const columns = headings(["blocked for", "request", "waits for", "why"]);
@@ -247,13 +241,11 @@ function drawWaits(view) {
     "waits",
     oldest.length
       ? scrolling("Waits", el("table.list", columns, el("tbody", oldest.map(row))))
-      : el("p", `No wait is blocked at ${view.name}.`),
+      : el("p", `No wait is blocked${missing.length ? " at the nodes that have answered" : ""}.`),
     el(
       "p.note",
       hidden > 0 && el("b", `${count(hidden, "more wait")} not shown. `),
-      view.members.length > 1 && "Each node lists its own waits. ",
-      elsewhere.length > 0 && "In the last seconds, other nodes had blocked waits for: ",
-      elsewhere.map((id) => [requestLink(id), " "]),
+      missing.length > 0 && `The waits of ${missing.join(", ")} are missing.`,
     ),
   );
 }
@@ -278,6 +270,7 @@ function drawTimeline(request, view) {
       named(placeName(branch, part)),
       el("div.track", bar),
       el(isOpen ? "b" : "span", text),
+      isOpen && el("div.why", closer(part), advice(part)),
     );
   };
   const row = (branch) =>
@@ -297,6 +290,21 @@ function drawTimeline(request, view) {
       ),
       el("div", branch.regions.map((part) => lane(branch, part))),
     );
+  const waiter = (one) =>
+    el(
+      "li.branch",
+      el(
+        "div",
+        el("b", `wait at ${one.node}`),
+        one.blocked_for_s !== null && el("small", `blocked for ${duration(one.blocked_for_s)}`),
+      ),
+      el(
+        "div",
+        scopeText(one.scope),
+        one.held_by.length > 0 && el("small", `blocked by ${one.held_by.join(", ")}`),
+        one.missing_branches.map((id) => el("small", `${id} is required, but not registered yet`)),
+      ),
+    );
   const ticks = [0, 0.5, 1].map((part) => el("span", part ? duration((part * span) / 1000) : "0"));
   const id = request.request_id;
   const began = new Date(request.registered_at_ms);
@@ -307,14 +315,16 @@ function drawTimeline(request, view) {
       requestLink(id),
       ` · ${request.branches_open} of ${count(request.branches_total, "branch", "branches")} open`,
       ` · registered ${began.toISOString().slice(0, 10)} ${clock(began)}`,
-      request.waiters.length > 0 && ` · ${count(request.waiters.length, "blocked wait")} known`,
+      request.waiters.length > 0 && ` · ${count(request.waiters.length, "blocked wait")}`,
+      isSharded(view) && ` · shard ${request.shard}`,
     ),
     branches.length > 0 &&
       el("div.axis", el("div"), el("div.lane", el("div"), el("div.ticks", ticks))),
-    el("ul", branches.map(row)),
+    el("ul", branches.map(row), request.waiters.map(waiter)),
     el(
       "p.note",
-      `As ${view.name} knows it. To share it, copy the address of this page. `,
+      request.silent.length > 0 && `The waits of ${request.silent.join(", ")} are missing. `,
+      "To share this request, copy the address of the page. ",
       branches[0]?.position > 0 && [requestLink(id, "First branches"), " "],
       request.next_position !== null && requestLink(id, "Next branches", request.next_position),
     ),
@@ -345,7 +355,11 @@ function drawSummary(level, ...texts) {
 
 /** Names what needs attention. It has no times, or a screen reader would repeat it each second. */
 function summarise(view) {
-  const members = (health) => view.members.filter((member) => member.health === health);
+  const members = (health) => allMembers(view).filter((member) => member.health === health);
+  const isLost = (shard) => isSharded(view) && shard.health === "down";
+  const others = view.shards.filter((shard) => !isLost(shard)).flatMap((shard) => shard.members);
+  // Many members often have the same trouble, such as certificates that end on the same day.
+  const troubles = (found, many) => (found.length > 2 ? [`${found.length} ${many}`] : found);
   const places = (level) => view.places.filter((place) => placeLevel(place, view) === level);
   const lagging = (level) => {
     const found = places(level);
@@ -353,12 +367,19 @@ function summarise(view) {
     return found.map((p) => `\u2068${p.service}\u2069 lags in ${p.region || "some region"}`);
   };
   const bad = [
-    ...view.not_ready.map((why) => `${view.name} is not ready, so its data may be old (${why})`),
-    ...members("down").map((member) => `${member.name} in ${member.region} is down`),
+    ...view.shards.filter(isLost).map((shard) => `shard ${shard.name} is down`),
+    ...others
+      .filter((one) => one.health === "not_ready")
+      .map((one) => `${one.name} is not ready (${one.problem})`),
+    ...others.filter((m) => m.health === "down").map((m) => `${m.name} in ${m.region} is down`),
     ...lagging("bad"),
   ];
   const warn = [
-    ...view.members.filter((one) => one.lag > ENTRIES_WARN).map((one) => `${one.name} is behind`),
+    ...members("up").filter((one) => one.lag > ENTRIES_WARN).map((one) => `${one.name} is behind`),
+    ...troubles(
+      allMembers(view).flatMap((one) => one.warnings.map((text) => `${one.name}: ${text}`)),
+      "warnings about members",
+    ),
     ...lagging("warn"),
   ];
   if (view.waits?.oldest[0]?.first.blocked_for_s >= LAG_WARN_S) {
@@ -369,6 +390,7 @@ function summarise(view) {
     members("unknown").length && `the state of ${count(members("unknown").length, "member")}`,
     (places("unknown").length || view.has_more_places) && "monitors or lag of some services",
     !view.waits && "blocked waits",
+    view.waits?.missing.length && `blocked waits at ${view.waits.missing.join(", ")}`,
   ].filter(Boolean);
   const fine = `${view.name} sees no problem`;
   if (unknown.length) drawSummary("unknown", fine, `unknown here: ${unknown.join("; ")}`);

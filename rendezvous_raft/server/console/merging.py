@@ -1,0 +1,279 @@
+"""Combines the views of all nodes into what the console shows. Does no I/O.
+
+Branches and groups of monitors are replicated, so they come from one node of each shard. Blocked
+waits and the other subscribers are known only to their node, so they are added up. What a silent
+node would have contributed is reported as missing, and never as healthy.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from rendezvous_raft import errors
+from rendezvous_raft.inputs import suggestion
+from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX
+
+View = dict[str, Any]
+"""What `views.py` returns, after it has been through JSON."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The view of a node, or why there is none. Neither: the node was not asked."""
+
+    name: str
+    region: str
+    address: str
+    """For gRPC."""
+    view: View | None = None
+    error: errors.RendezvousError | None = None
+    is_own: bool = False
+
+    @property
+    def reason(self) -> str:
+        """Why there is no view."""
+        if self.error is None:
+            return "not asked yet"
+        return self.error.message.removeprefix(f"no connection to {self.address}: ")
+
+
+@dataclass(frozen=True, slots=True)
+class ShardAnswers:
+    """The members of one shard, with their answers."""
+
+    name: str
+    state: str
+    nodes: tuple[Answer, ...]
+
+    @property
+    def views(self) -> list[View]:
+        """The views of the nodes that have answered."""
+        return [node.view for node in self.nodes if node.view]
+
+
+def best(answers: Iterable[Answer]) -> View | None:
+    """Returns the view that knows its shard best: that of a ready node, if possible the leader."""
+    return max(
+        (answer.view for answer in answers if answer.view),
+        key=lambda v: (not v["not_ready"], v["term"], v["leader"] == v["name"], v["revision"]),
+        default=None,
+    )
+
+
+def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
+    """Returns the members, services and waits of all shards."""
+    of_shards = [_places(shard) for shard in shards]
+    merged: dict[tuple[str, str], View] = {}
+    for place in (place for places in of_shards for place in places):
+        key = (place["service"], place["region"])
+        merged[key] = _worse(merged.get(key, place), place)
+    places = sorted(merged.values(), key=lambda place: not place["lag_s"])[:PLACES_MAX]
+    places.sort(key=lambda place: (place["service"], place["region"]))
+    summaries = [_shard(shard) for shard in shards]
+    has_more = any(view["has_more_places"] for shard in shards for view in shard.views)
+    return {
+        "shards": summaries,
+        "places": places if with_requests else [{**one, "request_id": None} for one in places],
+        "has_more_places": has_more or len(merged) > PLACES_MAX,
+        "is_lag_complete": all(shard["health"] == "up" for shard in summaries),
+        "waits": _waits(shards, of_shards) if with_requests else None,
+    }
+
+
+def request(shard: ShardAnswers, answers: Sequence[Answer]) -> View:
+    """Returns the newest description of a request, with the waits and subscribers of all nodes.
+
+    Raises:
+        RendezvousError: No node has described it.
+    """
+    views = [answer.view for answer in answers if answer.view]
+    if not views:
+        raise _why_undescribed(shard, answers)
+    newest = max(views, key=lambda view: view["revision"])
+    subscribers: Counter[tuple[str, str]] = Counter()
+    for branch in (branch for view in views for branch in view["branches"]):
+        for part in branch["regions"]:
+            subscribers[branch["branch_id"], part["region"]] += part["subscribers"]
+    # A node that has not received the request yet has no waits on its branches.
+    silent = [
+        one.name for one in answers if not (one.view or isinstance(one.error, errors.NotFound))
+    ]
+    places = _places(shard)
+    for branch in newest["branches"]:
+        for part in (part for part in branch["regions"] if part["status"] == "open"):
+            part["subscribers"] = subscribers[branch["branch_id"], part["region"]]
+            part.update(_advice(branch, part, places, silent))
+    answered = {view["node"] for view in views}
+    own = [one for view in views for one in view["waiters"] if one["node"] == view["node"]]
+    leased = [one for one in newest["waiters"] if one["node"] not in answered]
+    return {**newest, "waiters": [*own, *leased], "shard": shard.name, "silent": silent}
+
+
+def _why_undescribed(shard: ShardAnswers, answers: Sequence[Answer]) -> errors.RendezvousError:
+    """Returns what a ready node says about the request. Another one may only lack it so far."""
+    ready = {node.name for node in shard.nodes if node.view and not node.view["not_ready"]}
+    for answer in answers:
+        if answer.error and (
+            answer.name in ready or isinstance(answer.error, errors.InvalidArgument)
+        ):
+            return answer.error
+    reasons = "; ".join(f"{answer.name}: {answer.reason}" for answer in answers)
+    return errors.Unavailable(f"no node of the shard {shard.name} is ready ({reasons})")
+
+
+# Members
+
+
+def _shard(shard: ShardAnswers) -> View:
+    source = best(shard.nodes)
+    listed = {member["name"]: member for member in source["members"]} if source else {}
+    members = [_member(node, listed.get(node.name, {})) for node in shard.nodes]
+    healths = {member["health"] for member in members}
+    if any(not view["not_ready"] for view in shard.views):
+        health = "up"
+    else:
+        health = "unknown" if "unknown" in healths else "down"
+    return {
+        "name": shard.name,
+        "state": shard.state,
+        "health": health,
+        "leader": source and source["leader"],
+        "term": source and source["term"],
+        "members": members,
+    }
+
+
+def _member(node: Answer, listed: View) -> View:
+    """Combines what a member says of itself with what the best view of its shard says of it."""
+    health, warnings, problem = listed.get("health", "unknown"), [], None
+    lag = listed.get("lag")
+    if node.view:
+        warnings = list(node.view["warnings"])
+        if health == "down" and not node.view["not_ready"]:
+            warnings.append("another member cannot reach its Raft port")
+        problem = "; ".join(node.view["not_ready"]) or None
+        health = "not_ready" if problem else "up"
+        lag = node.view["lag"] if lag is None else lag
+    elif not isinstance(node.error, errors.Unavailable):
+        # It has refused the call, or is too old to know it. Only Raft has evidence then.
+        problem = listed.get("problem") if health == "down" else node.reason
+    elif health == "up":
+        warnings = [f"it replicates, but its gRPC port does not answer: {node.reason}"]
+    else:
+        health, problem = "down", node.reason
+    return {
+        "name": node.name,
+        "region": node.region,
+        "standing": listed.get("standing", "voter"),
+        "is_own": node.is_own,
+        "health": health,
+        "lag": lag,
+        "problem": problem,
+        "warnings": warnings,
+    }
+
+
+# Services
+
+
+def _places(shard: ShardAnswers) -> list[View]:
+    """Returns the places of one shard, with the monitors of all its nodes."""
+    source = best(shard.nodes)
+    lone: Counter[tuple[str, str]] = Counter()
+    for place in (place for view in shard.views for place in view["places"]):
+        lone[place["service"], place["region"]] += place["lone_monitors"]
+    return [
+        {
+            **one,
+            "monitors": one["monitors"]
+            - one["lone_monitors"]
+            + lone[one["service"], one["region"]],
+            "is_lag_known": one["lag_s"] is not None,
+        }
+        for one in (source["places"] if source else ())
+    ]
+
+
+def _worse(one: View, other: View) -> View:
+    """Combines a place of two shards. A monitor must subscribe to each, so the fewest count."""
+    return {
+        **max(one, other, key=lambda place: place["lag_s"] or 0),
+        "monitors": min(one["monitors"], other["monitors"]),
+        "is_lag_known": one["is_lag_known"] and other["is_lag_known"],
+    }
+
+
+# Waits
+
+
+def _waits(shards: Sequence[ShardAnswers], places: Sequence[list[View]]) -> View:
+    total, rows, missing = 0, [], []
+    for shard, known in zip(shards, places, strict=True):
+        silent = [node.name for node in shard.nodes if not node.view]
+        for node in shard.nodes:
+            if node.view and (waits := node.view["waits"]):
+                total += waits["total"]
+                rows += [
+                    (one, shard, node.view["now_ms"], known, silent) for one in waits["oldest"]
+                ]
+            else:
+                missing.append(node.name)
+    rows.sort(key=lambda row: -row[0]["first"]["blocked_for_s"])
+    return {"total": total, "oldest": [_wait(*row) for row in rows[:WAITS_MAX]], "missing": missing}
+
+
+def _wait(
+    wait: View, shard: ShardAnswers, now_ms: int, places: list[View], silent: list[str]
+) -> View:
+    """Returns a blocked wait, with advice for each branch and region that blocks it."""
+
+    def advised(branch: View, part: View) -> View:
+        # The node of the wait knows only its own subscribers. Others may have other tags.
+        monitors = sum(
+            place["monitors"]
+            for place in places
+            if place["service"] == branch["service"] and part["region"] in {place["region"], ""}
+        )
+        counted = {**part, "subscribers": max(monitors, part["subscribers"])}
+        return counted | _advice(branch, counted, places, silent)
+
+    holders = [
+        {**branch, "regions": [advised(branch, part) for part in branch["regions"]]}
+        for branch in wait["holders"]
+    ]
+    return {**wait, "holders": holders, "shard": shard.name, "now_ms": now_ms}
+
+
+def _advice(branch: View, part: View, places: Sequence[View], silent: Sequence[str]) -> View:
+    """Says who will close a branch in a region, and what an operator can do (docs/explain.md)."""
+    region, service, count = part["region"], branch["service"], part["subscribers"]
+    where = ["--region", region] if region else ["--all-regions"]
+    command = ["branch", "close", branch["branch_id"], *where]
+    is_alarm = False
+    if not branch["monitored"] or branch["kind"] == "regionless":
+        closer = "unmonitored: close it by hand"
+        advice = "No monitor looks for it. If its writer has failed, close it:"
+    elif count:
+        closer = f"{count} subscriber{'' if count == 1 else 's'}"
+        advice = "If it stays open, the monitor does not find the data, or has other tags. Check:"
+        command = ["monitor", "probe", branch["branch_id"], "-c", "monitor.toml"]
+    else:
+        is_alarm = True
+        closer = "NO SUBSCRIBER" + (
+            f"; no answer from {', '.join(silent)}" if silent else ": no monitor will close it"
+        )
+        watched = [(one["service"], one["region"]) for one in places if one["monitors"]]
+        if regions := [one for name, one in watched if name == service]:
+            similar = suggestion(region, set(regions) - {region})
+        else:
+            similar = suggestion(service, (name for name, _ in watched))
+        advice = (
+            "Start a monitor for this service and region, or compare its names and tags with the"
+            f" branch's{similar or '.'} If the data will never arrive, close the branch:"
+        )
+    text = shlex.join(["rendezvous", *command])
+    return {"closer": closer, "is_alarm": is_alarm, "advice": advice, "command": text}
