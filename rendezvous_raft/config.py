@@ -432,7 +432,8 @@ class NodeConfig(Settings):
     grpc_tls_client_ca: Path | None = None
     """PEM certificates of the authorities that sign for clients."""
     grpc_tls_crl: Path | None = None
-    """Revocation lists of those authorities. The node reloads the file when it changes."""
+    """Revocation lists of the authorities of clients and members, for all ports. The node reloads
+    the file when it changes."""
     authorization: Literal["off", "audit", "enforce"] | None = None
     """What the node does with a call that the role of the client does not allow: serve it, serve
     and log it, or refuse it. None is like `off`, with a warning."""
@@ -557,7 +558,7 @@ class NodeConfig(Settings):
             raise ValueError(
                 f"authorization: {self.authorization} needs client certificates; {advice}"
             )
-        if self.grpc_tls_crl is not None and not self.has_tls:
+        if self.grpc_tls_crl is not None and not (self.has_tls or self.has_raft_tls):
             raise ValueError(f"grpc_tls_crl: needs client certificates; {advice}")
         return self
 

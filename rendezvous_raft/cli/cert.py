@@ -440,7 +440,10 @@ def revoke(
     fields = {"crl": str(written), "revoked": revoked, "total": len(listed)}
     session.print_answer(fields, Table(("revoked",), tuple((one,) for one in revoked)))
     session.note(f"wrote {written}; revoked certificates in it: {len(listed)}")
-    session.note("it takes effect on each node whose setting grpc_tls_crl names a copy of it")
+    session.note(
+        "it takes effect on each node whose setting grpc_tls_crl names a copy of it, for clients"
+        " and for members"
+    )
 
 
 def _serial(text: str) -> int:

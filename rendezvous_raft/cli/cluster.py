@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 import click
@@ -14,6 +14,7 @@ from rendezvous_raft.cli.all_nodes import (
     ASK_TIMEOUT_S,
     MemberAnswer,
     ask_as_allowed,
+    ask_members,
     ask_shards,
     leader_of,
 )
@@ -37,6 +38,7 @@ from rendezvous_raft.client import MemberSpec
 from rendezvous_raft.client.results import ClusterDescription, DigestResult, MemberDescription
 from rendezvous_raft.errors import AlreadyExists, InvalidArgument, RendezvousError, Unavailable
 from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.tls.protection import WEAKER, cluster_warnings, refusal_of
 from rendezvous_raft.types import Standing
 
 T = TypeVar("T")
@@ -100,13 +102,15 @@ def check() -> None:
     metavar="DURATION",
     help="Ask again until all are healthy, for at most so long.  [default: ask once]",
 )
+@click.option("--strict", is_flag=True, help="Also exit with status 1 if there is a warning.")
 @shared_options
 @click.pass_context
-def health(ctx: click.Context, /, *, local: bool, wait: float) -> None:
+def health(ctx: click.Context, /, *, local: bool, wait: float, strict: bool) -> None:
     """Check that every member can serve clients, and show why one cannot.
 
     Runs the checks of /readyz on the nodes of --endpoints and on all members that they name, in all
-    shards.
+    shards. Warns of members whose security differs, and of certificates of members, gateways and
+    monitors that expire within 14 days.
 
     Exit status 0: all are healthy. 1: at least one is not, or does not answer. 3: none answers.
     """
@@ -122,7 +126,10 @@ def health(ctx: click.Context, /, *, local: bool, wait: float) -> None:
 
     while True:
         names, answers = _flatten(run(session, ask, writes=False))
-        if time.monotonic() >= end_s or not any(answer.problem for answer in answers):
+        warnings = _security_warnings(names, answers)
+        healthy = not any(answer.problem for answer in answers)
+        passes = healthy and not (strict and warnings)
+        if passes or time.monotonic() >= end_s:
             break
         time.sleep(POLL_INTERVAL_S)
     rows = tuple(
@@ -141,17 +148,28 @@ def health(ctx: click.Context, /, *, local: bool, wait: float) -> None:
         for answer in answers
     ]
     table, lines = _with_shards(names, table, fields)
-    healthy = not any(answer.problem for answer in answers)
     session.print_answer(
-        {"healthy": healthy, "members": lines},
+        {"healthy": healthy, "members": lines, "warnings": warnings},
         table,
         lines=lines,
         text=lines_with_problems(table),
     )
+    for warning in warnings:
+        session.note(f"warning: {warning}")
     if not any(answer.status for answer in answers):
         ctx.exit(ExitCode.UNREACHABLE)
-    if not healthy:
+    if not passes:
         ctx.exit(ExitCode.FAILED)
+
+
+def _security_warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:
+    """Returns the warnings about the members that answer. Two shards may use the same names."""
+    nodes = {
+        f"{shard}/{answer.name}".removeprefix("/"): answer.status.security
+        for shard, answer in zip(shards, answers, strict=True)
+        if answer.status
+    }
+    return cluster_warnings(nodes, time.time())
 
 
 def _flatten(shards: Mapping[str, Sequence[MemberAnswer]]) -> tuple[list[str], list[MemberAnswer]]:
@@ -553,6 +571,8 @@ def add(ctx: click.Context, /, *, name: str, wait: bool, **member: str | bool) -
     the log, and votes as soon as it is up to date. If the leader cannot reach it for a minute, the
     command fails, but the node stays a member. Exit status 3: it could not be reached.
 
+    The cluster refuses a node with another cluster_id, or with weaker TLS, roles or revocation.
+
     Adding a member again changes nothing, unless it was added with --non-voter: without that flag,
     it now becomes a voter.
     """
@@ -563,12 +583,46 @@ def add(ctx: click.Context, /, *, name: str, wait: bool, **member: str | bool) -
         async with session.connect(endpoints) as client:
             await client.add_member(spec, timeout=CHANGE_TIMEOUT_S)
 
+    run(session, lambda: _refuse_weaker(session, spec), writes=False)
     _change_members(ctx, add_it)
     session.note(f"{name} is a member now; if it is not running, start it with join = true")
     wanted = Standing.NON_VOTER if spec.non_voter else Standing.VOTER
     if wait:
         run(session, lambda: _wait_for_standing(session, name, wanted), writes=False)
     _print_done(session, name, "added")
+
+
+async def _refuse_weaker(session: Session, spec: MemberSpec) -> None:
+    """Ends the command before any change if the new node runs and would weaken the cluster.
+
+    The members check the node again when it connects, because it may start later.
+    """
+    own = replace(session, endpoints=spec.grpc_address)
+    answers, (new,) = await asyncio.gather(
+        ask_as_allowed(session), ask_members(own, only_first=True)
+    )
+    known = [answer.status for answer in answers if answer.status and answer.name != spec.name]
+    if any(member.name == spec.name for status in known for member in status.members):
+        return
+    members = [status.security.protection for status in known if status.security]
+    if new.refusal is not None:
+        raise _weaker(session, f"{spec.name} does not accept this cluster's operator: {new.reason}")
+    security = new.status.security if new.status and new.name == spec.name else None
+    if security and (refusal := refusal_of(spec.name, security.protection, members)):
+        raise _weaker(session, refusal)
+
+
+def _weaker(
+    session: Session, why: str, effect: str = "nothing was changed"
+) -> click.exceptions.Exit:
+    return fail(
+        session,
+        why,
+        effect=effect,
+        next_step="give the node the cluster_id, TLS, authorization and revocation list of the"
+        " members, restart it, and repeat this command",
+        exit_code=ExitCode.FAILED,
+    )
 
 
 @cluster.command(epilog=examples("rendezvous cluster remove ap-2"))
@@ -666,6 +720,8 @@ async def _wait_for_standing(session: Session, name: str, wanted: Standing) -> N
                 seconds = time.monotonic() - started_s
                 session.note(f"{name} is a {wanted.value} after {seconds:.1f} s")
                 return
+            if WEAKER in member.problem:
+                raise _weaker(session, member.problem, f"{name} is listed, but gets no log or vote")
             behind = max(0, leader.status.commit_index - member.match_index)
             state = f"{behind} entries behind"
             if member.connected:

@@ -52,6 +52,7 @@ EPILOG = examples(
 @setting_option(
     "--grpc-tls-client-ca", type=_FILE, help="Authorities that sign for clients and for nodes."
 )
+@setting_option("--grpc-tls-crl", type=_FILE, help="Revocation lists of those authorities.")
 @setting_option(
     "--batch-delay-s",
     metavar="SECONDS",

@@ -104,6 +104,8 @@ def add(
 
     The shard becomes active when a monitor of every announced service and region has subscribed to
     it. Add a shard again to end its drain, after its members have changed, and after a restore.
+
+    A shard with another cluster_id, or with weaker TLS, roles or revocation, is refused.
     """
     session = session_of(ctx)
     admin, wait_s = _admin(session, timeout), 60.0 if monitor_timeout is None else monitor_timeout

@@ -21,6 +21,8 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.errors import InternalError
+from rendezvous_raft.tls.expiry import CertificateExpiry
+from rendezvous_raft.tls.protection import Protection, SecurityStatus
 from rendezvous_raft.types import (
     BranchKind,
     Role,
@@ -316,7 +318,27 @@ def cluster(answer: admin.GetClusterStatusResponse) -> results.ClusterDescriptio
         failed_checks=failed_checks,
         preferred_leader_regions=tuple(answer.preferred_leader_regions),
         preferred_leader_notes=tuple(answer.preferred_leader_notes),
+        security=_security(answer.security) if answer.HasField("security") else None,
     )
+
+
+def _security(security: admin.Security) -> SecurityStatus:
+    protection = Protection(
+        cluster_id=security.cluster_id,
+        grpc_tls=security.grpc_tls,
+        raft_tls=security.raft_tls,
+        http_tls=security.http_tls,
+        authorization=security.authorization,
+        has_revocation_list=security.has_revocation_list,
+        revoked_count=security.revoked_count,
+        revoked_digest=security.revoked_digest,
+        plain_compat_roles=tuple(security.plain_compat_roles),
+    )
+    certificates = tuple(
+        CertificateExpiry(one.kind, one.expires_at.seconds, one.name, one.host)
+        for one in security.certificates
+    )
+    return SecurityStatus(protection, certificates, tuple(security.warnings))
 
 
 def _failed_checks(answer: admin.GetClusterStatusResponse) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.tls.protection import SecurityStatus
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, Verdict, WaitOutcome
 
 
@@ -435,6 +436,8 @@ class ClusterDescription:
     """The regions in which the node wants the leader, the best first. Empty: in any."""
     preferred_leader_notes: tuple[str, ...] = ()
     """What is wrong with these regions, and why the leader is not in a better one."""
+    security: SecurityStatus | None = None
+    """How the node is protected, and when certificates expire. None: the node does not say."""
 
 
 @dataclass(frozen=True, slots=True)

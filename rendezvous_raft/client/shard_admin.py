@@ -23,10 +23,13 @@ from rendezvous_raft.client._calls import Call, Method
 from rendezvous_raft.client._policy import CallKind
 from rendezvous_raft.limits import SHARD_ENDPOINTS_MAX
 from rendezvous_raft.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState
+from rendezvous_raft.tls.protection import Protection, refusal_of
 
 POLL_S = 0.2
 COPY_S = 2.0
 """How long to offer a new map to a shard. One that misses it asks the home shard when it must."""
+MEMBER_S = 2.0
+"""How long to wait for the status of a member, if the command can do without it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +156,8 @@ class ShardAdmin:
 
         Raises:
             DeadlineExceeded: A monitor has not subscribed. The shard is joining.
-            InvalidArgument: The cluster cannot be this shard.
+            InvalidArgument: The cluster cannot be this shard, or it is less protected than the home
+                shard.
         """
         address = _joined(endpoints)
         found, reached = await self._describe(address), await self._endpoints_at(address)
@@ -170,6 +174,11 @@ class ShardAdmin:
                 state = old.state
             return Shard(name, state, found.identity, reached)
 
+        home = await self.describe()
+        wanted, listed = entry(home), home.map.get(name)
+        is_restored = listed is not None and listed.identity != wanted.identity
+        if name != HOME and (wanted.state is ShardState.JOINING or is_restored):
+            await self._refuse_weaker(reached)
         with self._steps():
             shard_map = await self._change(entry)
             shard = _find(shard_map, name)
@@ -178,6 +187,50 @@ class ShardAdmin:
             await self._copy(shard_map, shard, self._timeout_s)
             await self._await_monitors(shard, timeout_s)
             return _find(await self._move(name, ShardState.JOINING, to=ShardState.ACTIVE), name)
+
+    async def _refuse_weaker(self, endpoints: Sequence[Endpoint]) -> None:
+        """Raises unless each node of a shard has the `cluster_id` and protection of the home shard.
+
+        Raises:
+            InvalidArgument: A node is weaker, or its version does not say.
+            Unavailable: A node does not answer, and the home shard has TLS.
+        """
+        listed = await self._endpoints_at(self._home, members_only=True)
+        asked = (self._home, *(one.address for one in listed))
+        answers = await asyncio.gather(
+            self._protection_at(asked[0], self._timeout_s),
+            *(self._protection_at(address, MEMBER_S) for address in asked[1:]),
+        )
+        home = [one for one in answers if isinstance(one, Protection)]
+        if not home and isinstance(answers[0], errors.RendezvousError):
+            raise answers[0]
+        has_tls = any(one.grpc_tls or one.raft_tls for one in home)
+        timeout_s = self._timeout_s if has_tls else MEMBER_S
+        found = await asyncio.gather(
+            *(self._protection_at(e.address, timeout_s) for e in endpoints)
+        )
+        for endpoint, one in zip(endpoints, found, strict=True):
+            node = f"the node at {endpoint.address}"
+            if isinstance(one, Protection):
+                if refusal := refusal_of(node, one, home):
+                    raise errors.InvalidArgument(f"{refusal}. Correct its settings and restart it")
+            elif has_tls and one is None:
+                raise errors.InvalidArgument(
+                    f"{node} is too old to report its security; upgrade it"
+                )
+            elif has_tls:
+                raise errors.Unavailable(f"the security of {node} cannot be checked: {one}")
+
+    async def _protection_at(
+        self, address: str, timeout_s: float
+    ) -> Protection | errors.RendezvousError | None:
+        """Returns the protection of a node, why it does not answer, or None for an old version."""
+        try:
+            async with self._connect(address) as client:
+                status = await client.cluster_status(timeout=min(timeout_s, self._timeout_s))
+        except errors.RendezvousError as error:
+            return error
+        return status.security.protection if status.security else None
 
     async def drain(self, name: str) -> Shard:
         """Sends no new requests to a shard. It keeps serving those that it has."""

@@ -20,6 +20,7 @@ from rendezvous_raft import AsyncClient
 from rendezvous_raft.config import Address, ConfigError
 from rendezvous_raft.host_names import HostNames
 from rendezvous_raft.installation import install_command
+from rendezvous_raft.monitor.certificate import MonitorCertificates
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Probe, ProbeMisconfigured
@@ -140,11 +141,16 @@ class MonitorProcess:
         registry = MetricsRegistry()
         registry.add_process()
         metrics = MonitorMetrics(registry)
+        certificates = MonitorCertificates(self._config.tls_files)
+        if certificates.current():
+            metrics.watch_expiry(certificates.expires_at_s)
         async with AsyncExitStack() as stack:
             self._monitors = self._build(metrics, stack)
             if self._stopping:
                 return
-            sources = StatusSources(self._monitors, registry, metrics, self._config.masked())
+            sources = StatusSources(
+                self._monitors, registry, metrics, self._config.masked(), certificates
+            )
             if self._config.http_address is not None:
                 page = StatusPage(sources)
                 stack.push_async_callback(page.close)
@@ -153,9 +159,11 @@ class MonitorProcess:
             async with asyncio.TaskGroup() as tasks:
                 running = [tasks.create_task(monitor.run()) for monitor in self._monitors]
                 checking = tasks.create_task(self._refuse_useless_configuration())
+                logging = tasks.create_task(certificates.keep_logging())
                 self._started.set()
                 await asyncio.wait(running)
                 checking.cancel()
+                logging.cancel()
         _log.info("monitor_stopped")
 
     async def _refuse_useless_configuration(self) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from aiohttp import web
 
 from rendezvous_raft.config import Address
+from rendezvous_raft.monitor.certificate import MonitorCertificates
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor, MonitorStatistics
 from rendezvous_raft.observability.metrics import CONTENT_TYPE, MetricsRegistry
@@ -28,6 +29,7 @@ class StatusSources:
     registry: MetricsRegistry
     metrics: MonitorMetrics
     settings: dict[str, object]
+    certificates: MonitorCertificates
 
 
 class StatusPage:
@@ -105,7 +107,14 @@ class StatusPage:
             }
             for monitor in self._sources.monitors
         ]
-        page = {"pid": os.getpid(), "settings": self._sources.settings, "watches": watches}
+        certificates = self._sources.certificates
+        page = {
+            "pid": os.getpid(),
+            "settings": self._sources.settings,
+            "watches": watches,
+            "certificates": [*map(dataclasses.asdict, certificates.current())],
+            "warnings": certificates.warnings(),
+        }
         return web.Response(
             text=json.dumps(page, indent=1) + "\n",
             content_type="application/json",

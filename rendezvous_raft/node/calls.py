@@ -152,9 +152,14 @@ class WaitAnswer:
     """Whether the request has expired with everything closed (T1)."""
 
     @property
+    def was_released(self) -> bool:
+        """Whether it was blocked and then released. The original system calls that prevented."""
+        return self.outcome is WaitOutcome.BLOCKED
+
+    @property
     def prevented(self) -> bool:
         """Whether the wait has prevented an inconsistency (R2)."""
-        return self.outcome is WaitOutcome.BLOCKED and not self.only_gave_way
+        return self.was_released and not self.only_gave_way
 
 
 @value

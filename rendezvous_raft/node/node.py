@@ -474,9 +474,9 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
     # Waits and streams
 
     @property
-    def inconsistencies_prevented(self) -> int:
+    def waits_released(self) -> int:
         """How many waits this node has blocked and then released, since it started."""
-        return self._waits.prevented
+        return self._waits.released
 
     async def wait(self, query: WaitQuery, *, deadline_s: float) -> WaitAnswer:
         """Blocks until nothing in the scope is open, or the timeout of the query has passed (R1).

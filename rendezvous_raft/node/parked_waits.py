@@ -89,8 +89,8 @@ class ParkedWaits:
         self._pause: asyncio.Future[None] | None = None
         """Has a result when the evaluations go on. None while they do not pause."""
         self._timeouts = asyncio.Lock()
-        self.prevented = 0
-        """How many waits were blocked, and ended when nothing was open any more."""
+        self.released = 0
+        """How many waits were blocked and then released, also by a mutual wait."""
 
     def __len__(self) -> int:
         return self._count
@@ -109,7 +109,7 @@ class ParkedWaits:
                 answer = await self._wait(query, started_s, deadline_s)
             outcome = answer.outcome.value
             prevented = answer.prevented
-            self.prevented += prevented
+            self.released += answer.was_released
             return answer
         except errors.RendezvousError as error:
             outcome = error.code

@@ -447,7 +447,7 @@ class SecurityMetrics:
     def __init__(self, registry: MetricsRegistry) -> None:
         self._expiry = registry.gauge(
             "tls_certificate_expiry_timestamp_seconds",
-            "Unix time at which this node's certificate expires.",
+            "Unix time at which this node's certificate, or its last authority, expires.",
             ["plane"],
         )
         self._refused = registry.counter(

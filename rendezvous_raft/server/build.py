@@ -28,6 +28,7 @@ from rendezvous_raft.observability.metrics import (
     ServerMetrics,
 )
 from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.server.access.status import SecurityReports
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.authorization import Authorizer
 from rendezvous_raft.server.api.drain import DrainSignal
@@ -51,6 +52,7 @@ from rendezvous_raft.server.process.security import (
     client_credentials,
     create_access,
     member_credentials,
+    protection_of,
     tls_files,
 )
 from rendezvous_raft.types import NodeName, Region
@@ -66,6 +68,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.ports import IdSource
     from rendezvous_raft.replication.machines import AnyKind
+    from rendezvous_raft.replication.raft.links.port import MakeLinks
     from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
     from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.tls.credentials import Credentials
@@ -197,16 +200,21 @@ async def build_member(
     clock, logger = SystemClock(), logger_of(config)
     async with AsyncExitStack() as undo:
         ports = await bind_ports(config, undo, metrics.security)
+        raft_credentials = None
+        if config.data_dir is not None:
+            raft_credentials = member_credentials(config, metrics.security, logger)
+        access = create_access(config, metrics.security, logger)
+        security = _security_reports(config, ports, access, raft_credentials)
         replicator, engine_idle_s = _create_engine(
             config,
             kind,
             ports,
             metrics,
             clock,
+            links=partial(_links_of, config, metrics, raft_credentials, security),
             snapshot_policy=snapshot_policy,
             is_draining=lambda: server.drain.given,
         )
-        access = create_access(config, metrics.security, logger)
         member = make(
             MemberParts(
                 name=NodeName(config.name),
@@ -228,7 +236,7 @@ async def build_member(
             store,
             ports=ports,
             metrics=metrics,
-            access=access,
+            security=security,
             engine_idle_s=engine_idle_s,
         )
         undo.pop_all()
@@ -275,9 +283,23 @@ def assemble_server(
 ) -> Server:
     """Connects a node that its caller has built, and not opened yet, to gRPC and HTTP servers."""
     access = create_access(config, metrics.security, logger_of(config))
+    security = _security_reports(config, ports, access, None)
     return _assemble(
-        config, node, node, ports=ports, metrics=metrics, access=access, engine_idle_s=lambda: 0.0
+        config, node, node, ports=ports, metrics=metrics, security=security, engine_idle_s=lambda: 0
     )
+
+
+def _security_reports(
+    config: NodeConfig, ports: BoundPorts, access: Access, raft_credentials: Credentials | None
+) -> SecurityReports:
+    """Tells the access control about the ports with TLS, and returns the reports on all ports."""
+    if ports.credentials is not None:
+        compat = () if config.insecure_compat else [one for _, one in ports.compat.values()]
+        access.connections.listeners += [
+            (one.host, one.port) for one in (ports.grpc_address, *compat)
+        ]
+    credentials = {"grpc": ports.credentials, "raft": raft_credentials}
+    return SecurityReports(protection_of(config), credentials, access, logger_of(config))
 
 
 def _assemble(
@@ -287,14 +309,12 @@ def _assemble(
     *,
     ports: BoundPorts,
     metrics: Metrics,
-    access: Access,
+    security: SecurityReports,
     engine_idle_s: Callable[[], float],
 ) -> Server:
     """Connects a member to its servers. `store` is the same object if it is a metadata store."""
-    logger = logger_of(config)
-    version = product_version()
-    drain = DrainSignal()
-    disk_failed = asyncio.Event()
+    logger, version, access = logger_of(config), product_version(), security.access
+    drain, disk_failed = DrainSignal(), asyncio.Event()
     health_timer = HealthTimer(
         clock=node.clock,
         status=node.status,
@@ -311,6 +331,7 @@ def _assemble(
         ready_lag_max=config.ready_lag_max,
         loop_idle_s=health_timer.loop_idle_s,
         engine_idle_s=engine_idle_s,
+        security=security,
     )
     routing = _add_handlers(
         config, ports, checks, access, node=node, store=store, metrics=metrics, drain=drain
@@ -429,6 +450,7 @@ def _create_engine(
     metrics: Metrics,
     clock: Clock,
     *,
+    links: Callable[[], MakeLinks],
     snapshot_policy: SnapshotPolicy | None,
     is_draining: Callable[[], bool],
 ) -> tuple[Replicator[Any, Any, Any], Callable[[], float]]:
@@ -447,24 +469,10 @@ def _create_engine(
         return local, lambda: 0.0  # it has no timers and runs only when something is proposed
     # Imported here, so that a node in memory does not load PySyncObj.
     from rendezvous_raft.replication.raft.engine import RaftReplicator  # noqa: PLC0415
-    from rendezvous_raft.replication.raft.links.tcp import TcpLinks  # noqa: PLC0415
     from rendezvous_raft.replication.raft.preferred_leader import PreferredLeader  # noqa: PLC0415
     from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY  # noqa: PLC0415
 
     logger = logger_of(config)
-    timers = config.timers.to_timers()
-    tls: LinkTls | None = None
-    credentials = member_credentials(config, metrics.security, logger)
-    if credentials is not None:
-        from rendezvous_raft.replication.raft.links.tls import LinkTls  # noqa: PLC0415
-
-        tls = LinkTls(credentials, cluster_id=config.cluster_id)
-    make_links = partial(
-        TcpLinks,
-        tls=tls,
-        silence_s=timers.election_min_s,
-        observer=LinkReports(metrics.security, logger),
-    )
     preference = PreferredLeader(
         config.preferred_leader_regions,
         delay_s=config.preferred_leader_delay_s,
@@ -479,15 +487,34 @@ def _create_engine(
         data_dir=config.data_dir,
         joining=config.join,
         listen=str(config.raft_bind),
-        timers=timers,
+        timers=config.timers.to_timers(),
         limits=config.node_limits(),
         clock=clock,
         observer=metrics.engine,
-        make_links=make_links,
+        make_links=links(),
         snapshot_policy=snapshot_policy or DEFAULT_POLICY,
         preference=preference if preference.regions else None,
     )
     return raft, lambda: clock.monotonic_s() - raft.last_turn_s
+
+
+def _links_of(
+    config: NodeConfig, metrics: Metrics, credentials: Credentials | None, security: SecurityReports
+) -> MakeLinks:
+    """Returns what makes the links to other members."""
+    from rendezvous_raft.replication.raft.links.tcp import TcpLinks  # noqa: PLC0415
+    from rendezvous_raft.replication.raft.links.tls import LinkTls  # noqa: PLC0415
+
+    return partial(
+        TcpLinks,
+        tls=credentials
+        and LinkTls(
+            credentials, cluster_id=config.cluster_id, revoked=lambda: security.access.revoked
+        ),
+        protection=security.protection,
+        silence_s=config.timers.to_timers().election_min_s,
+        observer=LinkReports(metrics.security, logger_of(config)),
+    )
 
 
 def _members_of(config: NodeConfig, ports: BoundPorts) -> tuple[MemberConfig, ...]:

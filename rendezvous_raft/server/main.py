@@ -293,6 +293,12 @@ def warn_of_risks(config: NodeConfig) -> None:
             consequence="every gRPC client may make any call, even one that changes the cluster",
             next="set authorization to enforce, audit or off; see docs/security.md",
         )
+    if config.authorization == "enforce" and config.grpc_tls_crl is None:
+        logger.warning(
+            "revocation_list_not_set",
+            consequence="the node accepts revoked certificates",
+            next="set grpc_tls_crl to a copy of ca.crl; see docs/security.md",
+        )
     if config.members and not config.has_raft_tls:
         logger.warning("raft_without_tls", address=str(config.raft_bind))
     if not config.http_bind.is_loopback:

@@ -73,6 +73,8 @@ class LoadedCredentials:
     caller checks the identity in the certificate."""
     serving_http: ssl.SSLContext
     """Like `accepting`, but the peer may also show no certificate, as health probes do."""
+    authorities_expire_at_s: float
+    """Unix time at which the last of the authorities expires."""
 
     @property
     def expires_at_s(self) -> float:
@@ -128,8 +130,9 @@ class Credentials:
             return self._loaded
 
     def expires_at_s(self) -> float:
-        """Returns the Unix time at which the credentials in force expire."""
-        return self.current().expires_at_s
+        """Returns the Unix time at which the credentials in force, or all authorities, expire."""
+        loaded = self.current()
+        return min(loaded.expires_at_s, loaded.authorities_expire_at_s)
 
     def _fingerprint(self) -> Fingerprint:
         return fingerprint((self._files.certificate, self._files.key, self._files.authorities))
@@ -155,7 +158,8 @@ def _read(files: CredentialFiles) -> LoadedCredentials:
     key_pem = _content(files.key, private=True)
     authorities_pem = _content(files.authorities)
     chain = parse_certificates(certificate_pem, files.certificate)
-    parse_certificates(authorities_pem, files.authorities)
+    authorities = parse_certificates(authorities_pem, files.authorities)
+    last_s = max(authority.not_after.timestamp() for authority in authorities)
     accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     # Without session tickets, no session is resumed: every connection must show a certificate that
     # is valid at that moment.
@@ -177,7 +181,7 @@ def _read(files: CredentialFiles) -> LoadedCredentials:
         except OSError as error:
             raise CertificateError(f"{files.authorities}: {_reason(error)}") from error
     return LoadedCredentials(
-        certificate_pem, key_pem, authorities_pem, chain, accepting, dialing, http
+        certificate_pem, key_pem, authorities_pem, chain, accepting, dialing, http, last_s
     )
 
 

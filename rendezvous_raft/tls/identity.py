@@ -68,7 +68,7 @@ class ClientIdentity:
     """Whether the owner is a gateway or a member, which pass on the calls of others."""
 
 
-def identify(pem_or_der: bytes, cluster_id: str) -> ClientIdentity:
+def identify(pem_or_der: bytes, cluster_id: str | None) -> ClientIdentity:
     """Returns the owner of a certificate. Of a PEM chain, it reads the first certificate.
 
     It checks neither signature nor expiry: the TLS handshake does.

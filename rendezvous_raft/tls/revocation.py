@@ -1,19 +1,21 @@
-"""Loads the list of revoked client certificates, and reloads it when the file changes.
+"""Loads the list of revoked certificates, and reloads it when the file changes.
 
 The file holds standard certificate revocation lists (CRLs, RFC 5280): one in DER, or any number in
-PEM. Each must be signed by one of the authorities that sign for clients. While a changed file
-cannot be used, the last good list stays in force. So does a list whose `nextUpdate` has passed: a
-late list must neither lock every client out nor let a revoked one in.
+PEM. Each must be signed by one of the authorities that sign for clients or members. While a changed
+file cannot be used, the last good list stays in force. So does a list whose `nextUpdate` has
+passed: a late list must neither lock every client out nor let a revoked one in.
 
 Needs `cryptography` (the extra `tls`).
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Protocol
 
@@ -21,7 +23,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
 from rendezvous_raft.inputs import Fingerprint, fingerprint
-from rendezvous_raft.tls.certificates import UNREADABLE, CertificateError
+from rendezvous_raft.tls.certificates import UNREADABLE, Certificate, CertificateError
 from rendezvous_raft.tls.identity import ClientIdentity
 
 LIST_BYTES_MAX = 4 * 1024 * 1024
@@ -30,16 +32,21 @@ _BEGIN = b"-----BEGIN X509 CRL-----"
 _PEM = re.compile(_BEGIN + rb"[^-]*-----END X509 CRL-----")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RevocationList:
     """The certificates that were revoked at one moment."""
 
     entries: frozenset[tuple[str, str]] = frozenset()
     """The name of the authority and the serial number, as `ClientIdentity` spells them."""
 
-    def revokes(self, identity: ClientIdentity) -> bool:
-        """Returns whether the certificate of this client is revoked."""
+    def revokes(self, identity: ClientIdentity | Certificate) -> bool:
+        """Returns whether this certificate is revoked."""
         return (identity.issuer, identity.serial) in self.entries
+
+    @cached_property
+    def digest(self) -> str:
+        """A short text by which operators see whether two nodes have the same entries."""
+        return hashlib.sha256(ascii(sorted(self.entries)).encode()).hexdigest()[:8]
 
 
 class RevocationObserver(Protocol):
@@ -59,25 +66,27 @@ class Revocations:
 
     Args:
         file: The revocation lists.
-        authorities: PEM certificates of the authorities that may sign them.
-        observer: Receives a notification each time one of the two files has changed.
+        authorities: Files with PEM certificates of the authorities that may sign them.
+        observer: Receives a notification each time one of the files has changed.
 
     Raises:
         CertificateError: The files cannot be used. Only the constructor raises this; later changes
             are reported to the observer.
     """
 
-    def __init__(self, file: Path, authorities: Path, *, observer: RevocationObserver) -> None:
-        self._files = (file, authorities)
+    def __init__(self, file: Path, *authorities: Path, observer: RevocationObserver) -> None:
+        self._files = (file, *dict.fromkeys(authorities))
         self._observer = observer
         self._lock = threading.Lock()
         self._seen = fingerprint(self._files)
         self._reported: Fingerprint = ()
+        self.is_usable = True
+        """Whether the list in force is that in the file."""
         self._loaded = _load(*self._files)
         observer.revocations_loaded(len(self._loaded.entries))
 
     def current(self) -> RevocationList:
-        """Returns the list in force: the same object until the files change. Costs two `stat`."""
+        """Returns the list in force: the same object until the files change."""
         with self._lock:
             found = fingerprint(self._files)
             if found == self._seen:
@@ -87,11 +96,11 @@ class Revocations:
             except CertificateError as error:
                 if found != self._reported:
                     self._observer.revocations_unusable(str(error))
-                self._reported = found
+                self._reported, self.is_usable = found, False
                 # An error of the system can pass while the files stay the same, so try again.
                 self._seen = () if isinstance(error.__cause__, OSError) else found
             else:
-                self._seen, self._reported = found, ()
+                self._seen, self._reported, self.is_usable = found, (), True
                 self._observer.revocations_loaded(len(self._loaded.entries))
             return self._loaded
 
@@ -123,16 +132,18 @@ def is_signed_by(found: x509.CertificateRevocationList, authority: x509.Certific
         return False
 
 
-def _load(file: Path, authorities_file: Path) -> RevocationList:
-    content = _content(authorities_file)
-    try:
-        authorities = x509.load_pem_x509_certificates(content)
-    except UNREADABLE as error:
-        raise CertificateError(f"{authorities_file}: contains no PEM certificate") from error
+def _load(file: Path, *authorities_files: Path) -> RevocationList:
+    authorities = []
+    for authorities_file in authorities_files:
+        content = _content(authorities_file)
+        try:
+            authorities += x509.load_pem_x509_certificates(content)
+        except UNREADABLE as error:
+            raise CertificateError(f"{authorities_file}: contains no PEM certificate") from error
     entries: set[tuple[str, str]] = set()
     for found in read_lists(file):
         try:
-            _check(found, authorities, authorities_file)
+            _check(found, authorities, " or ".join(map(str, authorities_files)))
             issuer = found.issuer.rfc4514_string()
             entries.update((issuer, f"{entry.serial_number:x}") for entry in found)
         except UNREADABLE as error:
@@ -141,7 +152,7 @@ def _load(file: Path, authorities_file: Path) -> RevocationList:
 
 
 def _check(
-    found: x509.CertificateRevocationList, authorities: Sequence[x509.Certificate], where: Path
+    found: x509.CertificateRevocationList, authorities: Sequence[x509.Certificate], where: str
 ) -> None:
     issuer = found.issuer.rfc4514_string()
     if not any(is_signed_by(found, authority) for authority in authorities):

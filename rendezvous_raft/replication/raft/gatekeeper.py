@@ -17,6 +17,10 @@ A caller that the membership does not name may be a leader that this member has 
 never added can have a certificate, and the identity is no secret. Such a caller must know the
 number of this member's data directory. The number is in the log of the cluster, and members tell it
 only to each other.
+
+A directory gets no seat through a member whose TLS, roles or revocation are stronger than its own
+(`tls/protection.py`). A directory that has a seat keeps it, so that operators can change these
+settings one node at a time.
 """
 
 from __future__ import annotations
@@ -152,8 +156,10 @@ class Gatekeeper:
         return encode_membership(committed) if is_named else None
 
     def _let_leader_know(self, peer: Greeting) -> None:
-        """Passes on that a directory asks for a seat."""
+        """Passes on that a directory asks for a seat. Raises `FrameError` if it may have none."""
         if peer.identity in (0, self._identity):
+            if peer.weakness:
+                raise FrameError(f"{peer.weakness}; correct its settings and restart it")
             self._raft.asked_to_join(NodeName(peer.name), peer.birth.incarnation, peer.address)
 
     # Members
@@ -188,7 +194,7 @@ class Gatekeeper:
             if member.incarnation and self._raft.hears_seat_of(member):
                 raise FrameError(f"another data directory holds the seat of {caller.name}")
             if member.incarnation or member.standing is not Standing.VOTER:
-                self._raft.asked_to_join(NodeName(caller.name), number, caller.address)
+                self._let_leader_know(caller)
         if member is not None and member.incarnation in (0, number):
             return
         if self._identity and caller.seat != self._store.metadata.birth.incarnation:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal
 
 from rendezvous_raft.errors import PermissionDenied, RendezvousError, Unauthenticated
 from rendezvous_raft.observability.logs import get_logger
+from rendezvous_raft.server.access.callers import CallerCertificates, Connections
 from rendezvous_raft.server.access.roles import Caller, Permission, roles_with
 from rendezvous_raft.tls.identity import identify
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.observability.metrics import SecurityMetrics
     from rendezvous_raft.server.access.audit import AuditLog
     from rendezvous_raft.server.access.quotas import Quotas
-    from rendezvous_raft.tls.revocation import Revocations
+    from rendezvous_raft.tls.revocation import RevocationList, Revocations
 
 CERTIFICATES_CACHED_MAX = 4_096
 REVIEW_INTERVAL_S = 1.0
@@ -36,7 +37,7 @@ class Access:
 
     Args:
         mode: the setting `authorization`.
-        cluster_id: certificates for another cluster have no role.
+        cluster_id: certificates for another cluster have no role. None: any cluster.
         audit: the audit log. None: calls are not recorded.
         quotas: the quotas of the identities.
         metrics: counts the refusals.
@@ -48,7 +49,7 @@ class Access:
         self,
         *,
         mode: Literal["off", "audit", "enforce"],
-        cluster_id: str,
+        cluster_id: str | None,
         audit: AuditLog | None,
         quotas: Quotas,
         metrics: SecurityMetrics,
@@ -64,7 +65,12 @@ class Access:
         """False if it would allow everything and record nothing, so that nobody needs to ask."""
         self._metrics = metrics
         self._revocations = revocations
-        self._revoked = revocations.current() if revocations else None
+        self.revoked: RevocationList | None = revocations.current() if revocations else None
+        """The list as of the last review. None: the settings name none."""
+        self.caller_certificates = CallerCertificates(time.time)
+        self.connections = Connections()
+        self.after_review: list[Callable[[], None]] = []
+        """Functions to call after each review."""
         self._open: dict[Callable[[Unauthenticated], None], Caller] = {}
         self._reviews: asyncio.Task[None] | None = None
         self._cluster_id = cluster_id
@@ -191,6 +197,16 @@ class Access:
 
     # Revocation and expiry
 
+    @property
+    def is_list_usable(self) -> bool:
+        """False while the file with the revocation list has changed and cannot be used."""
+        return self._revocations is None or self._revocations.is_usable
+
+    def is_revoked(self, caller: Caller) -> bool:
+        """Returns whether the list in force has the certificate of a caller."""
+        identity, revoked = caller.identity, self.revoked
+        return identity is not None and revoked is not None and revoked.revokes(identity)
+
     def check_validity(self, caller: Caller, *, action: str, peer: str = "") -> None:
         """Raises `Unauthenticated` if the certificate is revoked or has expired, and audits it."""
         error = self._invalidity(caller)
@@ -199,7 +215,7 @@ class Access:
             raise error
 
     def _invalidity(self, caller: Caller) -> Unauthenticated | None:
-        identity, revoked = caller.identity, self._revoked
+        identity, revoked = caller.identity, self.revoked
         if caller.via is not None and (error := self._invalidity(caller.via)):
             return error
         if caller is _UNREADABLE and revoked is not None:
@@ -228,7 +244,7 @@ class Access:
 
     def start(self) -> None:
         """Starts to reload the revocation list, and to end the calls of invalid certificates."""
-        if self.is_active:
+        if self.is_active or self.after_review:
             self._reviews = asyncio.create_task(self._keep_reviewing())
 
     async def close(self) -> None:
@@ -249,9 +265,13 @@ class Access:
                 get_logger().exception("access_review_failed")
 
     async def review(self) -> None:
-        """Reloads the revocation list, and ends the open calls of invalid certificates."""
+        """Reloads the revocation list, and ends the calls and connections that it forbids."""
         if self._revocations is not None:
-            self._revoked = await asyncio.to_thread(self._revocations.current)
+            newest = await asyncio.to_thread(self._revocations.current)
+            before, self.revoked = self.revoked, newest
+            if before is not None and newest is not before and newest.entries - before.entries:
+                self.connections.suspect_unknown()
+        busy = {caller.via or caller for caller in self._open.values()}
         invalid = {caller for caller in set(self._open.values()) if self._invalidity(caller)}
         for end, caller in list(self._open.items()) if invalid else ():
             if caller in invalid and (error := self._invalidity(caller)):
@@ -260,6 +280,12 @@ class Access:
         self.quotas.forget_idle()
         if self.audit is not None:
             self.audit.tick()
+        for function in self.after_review:
+            function()
+        if self.revoked is not None and (
+            count := await self.connections.review(self.is_revoked, busy)
+        ):
+            get_logger().info("connections_ended", count=count, reason="revocation")
 
 
 _UNREADABLE = Caller.of(None)

@@ -11,6 +11,8 @@ from rendezvous_raft.tls.identity import ClientIdentity, ClientRole
 
 ANONYMOUS = "(anonymous)"
 """The name of a caller without a certificate. No client can have it."""
+SIGNATURE_CHARS_MAX = 128
+"""Longer than the name of any client. Only a certificate without a role has a longer name."""
 
 
 class Permission(enum.StrEnum):
@@ -103,6 +105,11 @@ class Caller:
             description=f"{self.description}, and calls through {via.name:.80}",
             via=via,
         )
+
+    @property
+    def signature(self) -> str:
+        """The name under which the cluster stores what this caller did. A renewal keeps it."""
+        return self.name[:SIGNATURE_CHARS_MAX]
 
     def monitors(self, service: str, region: str) -> bool:
         """Returns whether the caller is a monitor of this service in this region."""

@@ -94,12 +94,14 @@ class AdminService:
     ) -> pb.GetClusterStatusResponse:
         """Returns the cluster as this node sees it. Never blocks."""
         del request, call
+        security = self._checks.security
         return answers.cluster_status(
             self._node.status(),
             self._node.statistics(),
             self._checks.ready(),
             version=self._version,
             pid=os.getpid(),
+            security=security.status() if security else None,
         )
 
     async def get_digest(self, request: pb.GetDigestRequest, call: Call) -> pb.GetDigestResponse:

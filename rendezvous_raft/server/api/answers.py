@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from google.protobuf.duration_pb2 import Duration
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.node.node import NodeStatistics
     from rendezvous_raft.node.ports import ClusterStatus
     from rendezvous_raft.server.api.health import HealthReport
+    from rendezvous_raft.tls.protection import SecurityStatus
     from rendezvous_raft.types import Revision
 
 SERVICES_SHOWN_MAX = 100
@@ -368,6 +370,7 @@ def cluster_status(
     *,
     version: str,
     pid: int,
+    security: SecurityStatus | None = None,
 ) -> admin_pb.GetClusterStatusResponse:
     """Converts what a node knows of its cluster and of itself, and whether it is ready."""
     return admin_pb.GetClusterStatusResponse(
@@ -411,6 +414,23 @@ def cluster_status(
         failed_checks=readiness.failed,
         preferred_leader_regions=status.preferred_leader_regions,
         preferred_leader_notes=status.preferred_leader_notes,
+        security=security and _security(security),
+    )
+
+
+def _security(status: SecurityStatus) -> admin_pb.Security:
+    return admin_pb.Security(
+        **asdict(status.protection),
+        certificates=[
+            admin_pb.CertificateExpiry(
+                kind=one.kind,
+                name=one.name,
+                host=one.host,
+                expires_at=_timestamp(round(one.expires_at_s * 1000)),
+            )
+            for one in status.certificates
+        ],
+        warnings=status.warnings,
     )
 
 

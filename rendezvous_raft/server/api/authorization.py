@@ -1,7 +1,8 @@
 """Puts `Access` in front of the methods of the gRPC services.
 
 The caller is identified once for each gRPC call, and so once for an `Execute` stream. A method is
-wrapped once, when its handler is registered. While access control has nothing to do, none is.
+wrapped once, when its handler is registered. While access control has nothing to do, only the
+methods that show the certificates of monitors and gateways are.
 """
 
 from __future__ import annotations
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
 
 CALLER_KEY = "rendezvous-caller-bin"
 """Metadata of a forwarded call: the certificate of its caller. Empty: the caller has none."""
+SENDER_KEY = "rendezvous-forwarded-by"
+"""Metadata of a call that a node has forwarded: the name of that node's shard."""
+_SHOW_CERTIFICATES = ("Subscribe", "SubscribeBranches", "GetShardMap")
+"""The methods by which a node learns of monitors and gateways. Both ask for the map regularly."""
+_CALLER_KINDS = {ClientRole.MONITOR: "monitor", ClientRole.GATEWAY: "gateway"}
 
 
 class Authorizer:
@@ -58,11 +64,13 @@ class Authorizer:
             KeyError: the method has no rule.
         """
         rule, access, action = RULES[service][name], self._access, f"{service}/{name}"
+        is_compat = service.startswith("compat.")
+        if name in _SHOW_CERTIFICATES:
+            rpc = replace(rpc, method=self._noting_certificate(rpc.method, is_compat=is_compat))
         if not access.is_active:
             return rpc
         admitted = self._admitted(rpc.method, rule, action)
         inner = surround(admitted) if surround else admitted
-        is_compat = service.startswith("compat.")
 
         async def method(request: Any, call: Call) -> Any:
             permit = call.permit = _identify(access, call.context, action, is_compat=is_compat)
@@ -117,6 +125,25 @@ class Authorizer:
 
         return serve
 
+    def _noting_certificate(self, method: Method, *, is_compat: bool) -> Method:
+        """Lets the node warn before the certificate of a monitor or gateway expires."""
+
+        async def noting(request: Any, call: Call) -> Any:
+            certificate = self.certificate_of(call.context)
+            caller = self._access.caller(certificate or None, is_compat=is_compat)
+            if caller.identity is None:
+                return await method(request, call)
+            kind = _CALLER_KINDS.get(caller.identity.role) if caller.identity.role else None
+            if hasattr(request, "service") and not getattr(request, "observe_only", False):
+                kind = "monitor"  # whatever its role, it closes branches
+            # The call of a monitor through another node does not show the monitor's own host.
+            if kind is None or call.metadata(SENDER_KEY) is not None:
+                return await method(request, call)
+            with self._access.caller_certificates.calling(kind, caller, call.context.peer()):
+                return await method(request, call)
+
+        return noting
+
     def _admitted(self, method: Method, rule: Rule, action: str) -> Method:
         quota = rule.holds if rule.holds in self._access.quotas.limits else None
         is_administrative = rule.permission is Permission.ADMINISTER
@@ -137,6 +164,8 @@ class Authorizer:
 def _identify(access: Access, context: Context, action: str, *, is_compat: bool) -> Permit:
     caller = access.caller(peer_certificate(context) or None, is_compat=is_compat)
     peer = context.peer()
+    if access.revoked is not None:
+        access.connections.note(peer, caller)
     if (named := _named_caller(context)) is not None:
         caller = access.caller_behind(caller, named, action=action, peer=peer)
     return Permit(access, caller, peer, action)

@@ -38,8 +38,6 @@ TRAILER_BYTES_MAX = 4_096
 SINGLE_ENCODING_AGENTS = ("grpc-node", "tonic/")
 """User agents that always get batches. Their parsers, protobuf.js and prost, fail on a field with
 an unexpected wire type, so they cannot read an event in two encodings."""
-SENDER_KEY = "rendezvous-forwarded-by"
-"""Metadata of a call that a node has forwarded: the name of that node's shard."""
 MAP_TIMEOUT_S = 2.0
 """How long a node waits for the map of the home shard, or for the uses of branch ids."""
 

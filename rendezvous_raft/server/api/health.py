@@ -18,6 +18,7 @@ from grpc_health.v1 import health_pb2
 if TYPE_CHECKING:
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.ports import ClusterStatus
+    from rendezvous_raft.server.access.status import SecurityReports
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.rpcs import Context, PlainGuard
 
@@ -71,6 +72,7 @@ class HealthChecks:
         ready_lag_max: int,
         loop_idle_s: Callable[[], float],
         engine_idle_s: Callable[[], float],
+        security: SecurityReports | None = None,
     ) -> None:
         """Keeps what the checks look at.
 
@@ -80,7 +82,9 @@ class HealthChecks:
             ready_lag_max: how many committed entries a ready node may have left to apply.
             loop_idle_s: returns the seconds since the event loop last ran its timer.
             engine_idle_s: returns the seconds since the engine last ran.
+            security: knows whether the certificates let clients connect.
         """
+        self.security = security
         self._node = node
         self._drain = drain
         self._ready_lag_max = ready_lag_max
@@ -117,12 +121,21 @@ class HealthChecks:
             CheckResult("halted", status.halted is None, _reason(status.halted)),
             CheckResult("disk", status.read_only is None, _reason(status.read_only)),
             CheckResult("drain", not draining, "shutting down" if draining else "ok"),
+            *certificate_checks(self.security),
             *(
                 CheckResult(name, why is None, _reason(why))
                 for name, why in self._node.problems().items()
             ),
         )
         return HealthReport(tuple(check for check in checks if check.name not in exclude))
+
+
+def certificate_checks(security: SecurityReports | None) -> tuple[CheckResult, ...]:
+    """Checks that clients can complete a TLS handshake. Without TLS, there is no such check."""
+    if security is None or not security.has_tls:
+        return ()
+    why = security.unreachable()
+    return (CheckResult("certificate", why is None, _reason(why)),)
 
 
 def _check_lag(status: ClusterStatus, lag_max: int) -> CheckResult:

@@ -13,6 +13,7 @@ import json
 import os
 import platform
 import socket
+import time
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
@@ -31,6 +32,7 @@ from rendezvous_raft.server.api.fields import check_id
 from rendezvous_raft.server.api.http_tls import TlsListener
 from rendezvous_raft.server.console import views
 from rendezvous_raft.server.console.pacing import SharedAnswer, Turns
+from rendezvous_raft.tls.protection import cluster_warnings
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
 if TYPE_CHECKING:
@@ -166,6 +168,7 @@ class HttpServer:
             self._server = await asyncio.get_running_loop().create_server(accept, sock=listener)
         else:
             self._tls = TlsListener(listener, self._credentials, accept, self._connection_refused)
+            self._access.after_review.append(self.end_revoked_connections)
 
     def _accept(self, server: web.Server) -> asyncio.Protocol:
         """Returns the protocol for a new connection, and closes the oldest if there are many."""
@@ -176,6 +179,16 @@ class HttpServer:
             transport.abort()  # or it would wait until a slow caller has read everything
             self._connection_refused()
         return server()
+
+    def end_revoked_connections(self) -> None:
+        """Closes the connections of revoked certificates."""
+        server = self._runner.server if self._runner else None
+        for connection in server.connections if server and self._access.revoked else ():
+            transport = connection.transport
+            tls = transport.get_extra_info("ssl_object") if transport else None
+            certificate = tls.getpeercert(binary_form=True) if tls else None
+            if certificate and self._access.is_revoked(self._access.caller(certificate)):
+                connection.force_close()
 
     async def close(self) -> None:
         """Stops serving. Waits up to a second for requests in progress."""
@@ -343,8 +356,15 @@ class HttpServer:
             "version": self._version,
             "scheme": "https" if self._config.http_tls else "http",
             "not_ready": self._checks.ready().failed,
+            **self._security(),
         }
         return _encode(data, indent=None)
+
+    def _security(self) -> dict[str, object]:
+        """Returns the protection, and the warnings about this node, its monitors and gateways."""
+        status = self._checks.security.status() if self._checks.security else None
+        warnings = cluster_warnings({self._config.name: status}, time.time())
+        return {"security": status, "warnings": warnings}
 
     def _status(self) -> dict[str, object]:
         status, statistics = self._node.status(), self._node.statistics()
@@ -397,6 +417,7 @@ class HttpServer:
                 {"service": service, "region": region, "group": group, "members": count}
                 for (service, region, group), count in sorted(statistics.group_members.items())
             ],
+            **self._security(),
             "descriptors": descriptors.usage(),
             "limits": {**as_table(), **dataclasses.asdict(self._node.limits)},
             "config": self._config.masked(),

@@ -21,9 +21,9 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import ANY, OneRound, Router, shard_named_by
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.server.api.authorization import SENDER_KEY
 from rendezvous_raft.server.api.forwarding import (
     MAP_TIMEOUT_S,
-    SENDER_KEY,
     Forwarder,
     accept_batches,
     cancel_all,

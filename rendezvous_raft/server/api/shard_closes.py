@@ -17,10 +17,10 @@ from rendezvous_raft.client.relay import error_from_failure
 from rendezvous_raft.errors import BranchNotFound, InvalidArgument, RendezvousError, Unavailable
 from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.server.api import convert
+from rendezvous_raft.server.api.authorization import SENDER_KEY
 from rendezvous_raft.server.api.failures import to_failure
 from rendezvous_raft.server.api.forwarding import (
     MAP_TIMEOUT_S,
-    SENDER_KEY,
     Forwarder,
     cancel_all,
 )

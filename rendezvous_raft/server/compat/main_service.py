@@ -230,7 +230,7 @@ class MainService:
             query = WaitQuery(rid, scope, max(0.0, ends_s - now_s()), freshness=freshness)
             answer = await self._node.wait(query, deadline_s=call.deadline_s)
         return pb.WaitRequestResponse(
-            prevented_inconsistency=answer.prevented,
+            prevented_inconsistency=answer.was_released,
             timed_out=answer.outcome is WaitOutcome.TIMED_OUT,
         )
 

@@ -277,7 +277,7 @@ class Words23Service:
             )
             answer = await self._node.wait(query, deadline_s=call.deadline_s)
         return pb.WaitRequestResponse(
-            prevented_inconsistency=answer.prevented,
+            prevented_inconsistency=answer.was_released,
             timed_out=answer.outcome is WaitOutcome.TIMED_OUT,
         )
 
@@ -323,7 +323,7 @@ class Words23Service:
         self, _request: pb.Empty, _call: Call
     ) -> pb.GetNumPreventedInconsistenciesResponse:
         """Returns how many waits this node has blocked and then released, since it started."""
-        count = self._node.inconsistencies_prevented
+        count = self._node.waits_released
         return pb.GetNumPreventedInconsistenciesResponse(inconsistencies=count)
 
     async def subscribe_branches(self, request: pb.SubscribeBranchesMessage, call: Call) -> None:

@@ -7,6 +7,7 @@ import math
 import os
 import platform
 from contextlib import AsyncExitStack
+from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -29,27 +30,40 @@ from rendezvous_raft.observability.metrics import (
 from rendezvous_raft.observability.output import queue_output
 from rendezvous_raft.observability.systemd import SystemdNotifier
 from rendezvous_raft.server import descriptors, main
+from rendezvous_raft.server.access.status import SecurityReports
 from rendezvous_raft.server.api import admin_service, metadata_service
-from rendezvous_raft.server.api.authorization import peer_certificate
+from rendezvous_raft.server.api.authorization import Authorizer, peer_certificate
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.execute import ExecuteMethod
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.forwarding import Forwarder, map_message, send_map
-from rendezvous_raft.server.api.health import CheckResult, HealthReport, HealthService
+from rendezvous_raft.server.api.health import (
+    CheckResult,
+    HealthReport,
+    HealthService,
+    certificate_checks,
+)
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
 from rendezvous_raft.server.build import SERVICES, product_version
 from rendezvous_raft.server.gateway.batching import Batching
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.server.process.grpc_server import create_grpc_server
-from rendezvous_raft.server.process.security import check_gateway, client_credentials, tls_files
+from rendezvous_raft.server.process.security import (
+    check_gateway,
+    client_credentials,
+    create_gateway_access,
+    tls_files,
+)
 from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.tls.protection import Protection, SecurityStatus
 
 if TYPE_CHECKING:
     import grpc
     import grpc.aio
 
     from rendezvous_raft._proto.rendezvous.v1.types_pb2 import ShardMap
+    from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.server.api.rpcs import Call
 
 CHECK_INTERVAL_S = 1.0
@@ -85,6 +99,7 @@ class Gateway:
         self._router.home = OneRound(config.endpoints)
         self._problem = "no node has answered yet"
         self._server: grpc.aio.Server | None = None
+        self._security: SecurityReports | None = None
         self._stack = AsyncExitStack()
         self._registry = registry = MetricsRegistry()
         registry.add_process()
@@ -107,7 +122,14 @@ class Gateway:
         config, security = self._config, SecurityMetrics(self._registry)
         credentials = client_credentials(config, security, self._logger, check_gateway)
         files, bind = tls_files(config), Address.parse(config.grpc_address)
+        access = create_gateway_access(config, security, self._logger)
+        protection = Protection(
+            "", grpc_tls=bool(files), has_revocation_list=config.grpc_tls_crl is not None
+        )
+        self._security = SecurityReports(protection, {"grpc": credentials}, access, self._logger)
         async with AsyncExitStack() as stack:
+            access.start()
+            stack.push_async_callback(access.close)
             await self._serve_http(stack)
             forwarder = Forwarder(
                 self._router,
@@ -127,7 +149,8 @@ class Gateway:
                 connections_max=descriptors.grpc_connections_max([bind]),
                 options=[("grpc.max_connection_age_ms", CONNECTION_AGE_MS)],
             )
-            server.add_generic_rpc_handlers(self._handlers(forwarder))
+            access.connections.listeners.append((address.host, address.port))
+            server.add_generic_rpc_handlers(self._handlers(forwarder, access))
             await server.start()
             stack.push_async_callback(server.stop, None)
             checks = asyncio.create_task(self._check_nodes(own))
@@ -150,6 +173,7 @@ class Gateway:
             (
                 CheckResult("nodes", not self._problem, self._problem or "ok"),
                 CheckResult("drain", not is_draining, "shutting down" if is_draining else "ok"),
+                *certificate_checks(self._security),
             )
         )
 
@@ -163,12 +187,13 @@ class Gateway:
         del request
         return True
 
-    def _handlers(self, forwarder: Forwarder) -> list[grpc.GenericRpcHandler]:
+    def _handlers(self, forwarder: Forwarder, access: Access) -> list[grpc.GenericRpcHandler]:
         metrics = ServerMetrics(
             self._registry, version=product_version(), python=platform.python_version()
         )
         reporter = FailureReporter(status=None, logger=self._logger)
-        handlers = RpcHandlers(node=self, metrics=metrics, reporter=reporter)
+        authorizer = Authorizer(access, reporter)
+        handlers = RpcHandlers(node=self, metrics=metrics, reporter=reporter, guard=authorizer.call)
 
         async def unary(name: str, request: Any, call: Call) -> Any:
             async with self._batching:
@@ -213,7 +238,7 @@ class Gateway:
         return [
             handlers.for_service(metadata_service.DESCRIPTOR, rpcs),
             handlers.for_service(admin_service.DESCRIPTOR, admin_rpcs),
-            health.handler(lambda behaviour, _service, _name: behaviour),
+            health.handler(authorizer.plain),
         ]
 
     async def _check_nodes(self, relay: Relay) -> None:
@@ -232,6 +257,10 @@ class Gateway:
         addresses = {"grpc_address": self.grpc_address, "http_address": self.http_address}
         return {**addresses, "version": product_version(), "pid": os.getpid()}
 
+    def _expiry(self) -> dict[str, object]:
+        status = self._security.status() if self._security else SecurityStatus(Protection(""))
+        return {"certificates": [*map(asdict, status.certificates)], "warnings": status.warnings}
+
     async def _serve_http(self, stack: AsyncExitStack) -> None:
         async def page(request: web.Request) -> web.Response:
             match request.path:
@@ -242,7 +271,7 @@ class Gateway:
                     body = self._registry.render()
                     return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
                 case "/statusz":
-                    return web.json_response(self._facts())
+                    return web.json_response(self._facts() | self._expiry())
                 case _:
                     return web.Response(text="ok\n")
 

@@ -29,6 +29,8 @@ class GatewayConfig(Settings):
     grpc_tls_key: Path | None = None
     grpc_tls_client_ca: Path | None = None
     """PEM certificates of the authorities that sign for clients and for nodes."""
+    grpc_tls_crl: Path | None = None
+    """Revocation lists of those authorities. The gateway reloads the file when it changes."""
     grpc_streams_per_connection_max: Annotated[int, Field(ge=16, le=1_000_000)] = 4_096
     batch_delay_s: Annotated[float, Field(ge=0, le=0.1)] = 0.02
     """Under load, how long a call may wait for others to share its batch."""
@@ -43,6 +45,8 @@ class GatewayConfig(Settings):
         names = "grpc_tls_cert, grpc_tls_key, grpc_tls_client_ca"
         if any(tls) and not all(tls):
             raise ValueError(f"{names}: set all or none")
+        if self.grpc_tls_crl is not None and not any(tls):
+            raise ValueError(f"grpc_tls_crl: needs client certificates; set {names}")
         if any("-----BEGIN" in str(path) for path in tls):
             raise ValueError(f"{names}: must be the names of files, not their contents")
         if not (any(tls) or self.insecure or Address.parse(self.grpc_address).is_loopback):

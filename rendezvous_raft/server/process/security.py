@@ -21,6 +21,7 @@ from rendezvous_raft.tls.certificates import Certificate, CertificateError, memb
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.credentials import CredentialFiles, CredentialObserver, Credentials
 from rendezvous_raft.tls.identity import ClientRole, identity_of
+from rendezvous_raft.tls.protection import ANY_ROLE, Protection
 
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
@@ -60,17 +61,13 @@ class RevocationReports:
 
     def __init__(self, logger: FilteringBoundLogger) -> None:
         self._logger = logger
-        self.is_usable = True
-        """Whether the list in force is that in the file."""
 
     def revocations_loaded(self, count: int) -> None:
         """See `RevocationObserver`."""
-        self.is_usable = True
         self._logger.info("revocations_loaded", count=count)
 
     def revocations_unusable(self, reason: str) -> None:
         """See `RevocationObserver`."""
-        self.is_usable = False
         self._logger.error(
             "revocations_unusable",
             reason=reason,
@@ -108,7 +105,7 @@ def create_access(
     return Access(
         mode=config.authorization or "off",
         cluster_id=config.cluster_id,
-        revocations=_revocations(config, metrics, logger),
+        revocations=_revocations(config, metrics, logger, config.raft_tls_ca),
         audit=_audit_log(config, metrics, logger),
         quotas=Quotas({quota: getattr(config, quota.value) for quota in Quota}),
         metrics=metrics,
@@ -116,19 +113,57 @@ def create_access(
     )
 
 
+def create_gateway_access(
+    config: GatewayConfig, metrics: SecurityMetrics, logger: FilteringBoundLogger
+) -> Access:
+    """Returns what refuses revoked certificates at a gateway. The nodes check the roles.
+
+    Raises:
+        OSError: the revocation list cannot be used.
+    """
+    return Access(
+        mode="off",
+        cluster_id=None,
+        revocations=_revocations(config, metrics, logger),
+        audit=None,
+        quotas=Quotas({}),
+        metrics=metrics,
+    )
+
+
+def protection_of(config: NodeConfig) -> Protection:
+    """Returns the settings that the members and shards of a cluster compare."""
+    compat_roles: tuple[str, ...] = ()
+    if config.has_tls and config.insecure_compat and config.compat_binds:
+        enforces = config.authorization == "enforce"
+        compat_roles = tuple(sorted(set(config.compat_roles))) if enforces else (ANY_ROLE,)
+    return Protection(
+        cluster_id=config.cluster_id,
+        grpc_tls=config.has_tls,
+        raft_tls=config.has_raft_tls,
+        http_tls=config.http_tls,
+        authorization=config.authorization or "off",
+        has_revocation_list=config.grpc_tls_crl is not None,
+        plain_compat_roles=compat_roles,
+    )
+
+
 def _revocations(
-    config: NodeConfig, metrics: SecurityMetrics, logger: FilteringBoundLogger
+    config: NodeConfig | GatewayConfig,
+    metrics: SecurityMetrics,
+    logger: FilteringBoundLogger,
+    member_authorities: Path | None = None,
 ) -> Revocations | None:
-    if config.grpc_tls_crl is None or config.grpc_tls_client_ca is None:
+    if config.grpc_tls_crl is None:
         return None
     from rendezvous_raft.tls.revocation import Revocations  # noqa: PLC0415 - an optional extra
 
-    reports = RevocationReports(logger)
+    authorities = filter(None, (config.grpc_tls_client_ca, member_authorities))
     try:
-        found = Revocations(config.grpc_tls_crl, config.grpc_tls_client_ca, observer=reports)
+        found = Revocations(config.grpc_tls_crl, *authorities, observer=RevocationReports(logger))
     except CertificateError as error:
         raise OSError(f"grpc_tls_crl: {error}") from error
-    metrics.watch_revocations(lambda: reports.is_usable)
+    metrics.watch_revocations(lambda: found.is_usable)
     return found
 
 

@@ -7,6 +7,7 @@ The service for operators."""
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as _types_pb2
@@ -186,6 +187,7 @@ class GetClusterStatusResponse(_message.Message):
     FAILED_CHECKS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADER_REGIONS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADER_NOTES_FIELD_NUMBER: _builtins.int
+    SECURITY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the answering node."""
     region: _builtins.str
@@ -248,6 +250,10 @@ class GetClusterStatusResponse(_message.Message):
     def preferred_leader_notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What is wrong with these regions, and why the leader is not in a better one."""
 
+    @_builtins.property
+    def security(self) -> Global___Security:
+        """How the node is protected; absent: its version does not report that."""
+
     def __init__(
         self,
         *,
@@ -277,14 +283,119 @@ class GetClusterStatusResponse(_message.Message):
         failed_checks: _abc.Iterable[_builtins.str] | None = ...,
         preferred_leader_regions: _abc.Iterable[_builtins.str] | None = ...,
         preferred_leader_notes: _abc.Iterable[_builtins.str] | None = ...,
+        security: Global___Security | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetClusterStatusResponse: _TypeAlias = GetClusterStatusResponse  # noqa: Y015
+
+@_typing.final
+class Security(_message.Message):
+    """The protection of one node, and what threatens it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    GRPC_TLS_FIELD_NUMBER: _builtins.int
+    RAFT_TLS_FIELD_NUMBER: _builtins.int
+    HTTP_TLS_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_FIELD_NUMBER: _builtins.int
+    HAS_REVOCATION_LIST_FIELD_NUMBER: _builtins.int
+    REVOKED_COUNT_FIELD_NUMBER: _builtins.int
+    REVOKED_DIGEST_FIELD_NUMBER: _builtins.int
+    PLAIN_COMPAT_ROLES_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """The setting `cluster_id`."""
+    grpc_tls: _builtins.bool
+    """Whether clients need TLS and a certificate."""
+    raft_tls: _builtins.bool
+    """Whether members need TLS and a certificate."""
+    http_tls: _builtins.bool
+    """Whether the HTTP port uses TLS."""
+    authorization: _builtins.str
+    """`off`, `audit` or `enforce`."""
+    has_revocation_list: _builtins.bool
+    """Whether the node has a revocation list."""
+    revoked_count: _builtins.int
+    """Number of certificates in the list that is in force."""
+    revoked_digest: _builtins.str
+    """The same on nodes that refuse the same certificates."""
+    @_builtins.property
+    def plain_compat_roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On a node with TLS: the roles of everybody who reaches a compat port without TLS, or `any`."""
+
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateExpiry]:
+        """The node's certificates, and those of the monitors and gateways that call it."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What threatens the node itself, such as a certificate that expires within 14 days."""
+
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        grpc_tls: _builtins.bool = ...,
+        raft_tls: _builtins.bool = ...,
+        http_tls: _builtins.bool = ...,
+        authorization: _builtins.str = ...,
+        has_revocation_list: _builtins.bool = ...,
+        revoked_count: _builtins.int = ...,
+        revoked_digest: _builtins.str = ...,
+        plain_compat_roles: _abc.Iterable[_builtins.str] | None = ...,
+        certificates: _abc.Iterable[Global___CertificateExpiry] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "certificates", b"certificates", "cluster_id", b"cluster_id", "grpc_tls", b"grpc_tls", "has_revocation_list", b"has_revocation_list", "http_tls", b"http_tls", "plain_compat_roles", b"plain_compat_roles", "raft_tls", b"raft_tls", "revoked_count", b"revoked_count", "revoked_digest", b"revoked_digest", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Security: _TypeAlias = Security  # noqa: Y015
+
+@_typing.final
+class CertificateExpiry(_message.Message):
+    """The end of one certificate."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """The setting that names the file, such as `grpc_tls_cert`; or `monitor` or `gateway`."""
+    name: _builtins.str
+    """Name of the monitor or gateway."""
+    host: _builtins.str
+    """Address from which it calls."""
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
+        """When the certificate expires."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        name: _builtins.str = ...,
+        host: _builtins.str = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "host", b"host", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateExpiry: _TypeAlias = CertificateExpiry  # noqa: Y015
 
 @_typing.final
 class GetDigestRequest(_message.Message):

@@ -111,6 +111,14 @@ class Outbound(asyncio.Protocol):
         if not self.closed.done():
             self.closed.set_result(None)
 
+    def end_if_revoked(self, tls: LinkTls) -> None:
+        """Closes the connection if the peer's certificate is revoked. The next dial says why."""
+        try:
+            if self._transport is not None:
+                tls.check_revocation(self._transport)
+        except FrameError:
+            self.abort()
+
     def abort(self) -> None:
         """Closes the connection at once. `closed` is done shortly afterwards."""
         if self._tcp is not None:
@@ -255,6 +263,14 @@ class Inbound(asyncio.Protocol):
                 self._certified = self._listener.tls.peer_of(transport)
             except FrameError as error:
                 self.refuse(str(error))
+
+    def end_if_revoked(self, tls: LinkTls) -> None:
+        """Closes the connection if the caller's certificate is revoked."""
+        try:
+            if self._transport is not None:
+                tls.check_revocation(self._transport)
+        except FrameError as error:
+            self.refuse(str(error))
 
     def _timed_out(self) -> None:
         if self._is_noted:

@@ -15,7 +15,7 @@ contains besides their own fields.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, replace
 from typing import Any
 
 from rendezvous_raft.replication.machines import METADATA_STORE, cluster_fields, other_machine
@@ -25,6 +25,7 @@ from rendezvous_raft.replication.raft.links.messages import (
     split_address,
 )
 from rendezvous_raft.replication.raft.log.metadata import NO_EPOCH, UNNAMED, Birth, Epoch
+from rendezvous_raft.tls.protection import Protection
 
 GREETING_VERSION = 1
 NOT_LISTED = -1
@@ -88,6 +89,10 @@ class Greeting:
     """How large the state may get before it no longer fits into the memory of this node."""
     knows_identities: bool = True
     """Whether its version knows cluster identities."""
+    protection: Protection | None = None
+    """Its settings for TLS, roles and revocation; None if its version does not send them."""
+    weakness: str = ""
+    """Why its protection falls short of the receiver's. The receiver fills this in."""
 
 
 def encode_greeting(
@@ -120,6 +125,8 @@ def encode_greeting(
         "listed": greeting.listed,
         "absent": greeting.absent,
         "proposal": greeting.proposal,
+        # Without names and `cluster_id`, because a greeting must fit into a kilobyte.
+        **({"protection": astuple(greeting.protection)[1:]} if greeting.protection else {}),
     }
 
 
@@ -169,7 +176,31 @@ def decode_greeting(
         command_version=message["commands"],
         knows_identities=False,
     )
-    return _with_newer_fields(old, message) if knows_identities else old
+    if not knows_identities:
+        return old
+    protection = _read_protection(cluster_id, message.get("protection"))
+    return replace(_with_newer_fields(old, message), protection=protection)
+
+
+def _read_protection(cluster_id: str, fields: object) -> Protection | None:
+    match fields:
+        case None:
+            return None
+        case [
+            bool(grpc),
+            bool(raft),
+            bool(http),
+            str(authorization),
+            bool(has_list),
+            int(count),
+            str(digest),
+            [*roles],
+            *_,  # of later versions
+        ] if all(isinstance(role, str) for role in roles):
+            return Protection(
+                cluster_id, grpc, raft, http, authorization, has_list, count, digest, tuple(roles)
+            )
+    raise FrameError(f"the greeting contains {fields!r:.100} for 'protection'")
 
 
 def _with_newer_fields(greeting: Greeting, message: dict[str, Any]) -> Greeting:

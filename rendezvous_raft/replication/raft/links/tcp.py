@@ -44,6 +44,7 @@ from rendezvous_raft.replication.raft.links.messages import (
 )
 from rendezvous_raft.replication.raft.links.outbox import Outbox, Positions
 from rendezvous_raft.replication.raft.links.port import Addresses, Greeter
+from rendezvous_raft.tls.protection import Protection, refusal_of
 from rendezvous_raft.types import NodeName
 
 if TYPE_CHECKING:
@@ -66,6 +67,8 @@ OTHER_ADDRESSES_AFTER_S = 5.0
 """How long a peer has to be unreachable at one address before its other addresses are tried."""
 SILENCE_S = 0.3
 """The shortest election timeout of the `lan` profile."""
+REVOCATION_CHECK_S = 0.5
+"""How often the links look whether the node has loaded another revocation list."""
 
 
 class TcpLinks:
@@ -75,6 +78,7 @@ class TcpLinks:
         name, cluster_id, listen, positions, on_message, on_connected, on_greeted, on_lost, rng,
             machine: see `MakeLinks`.
         tls: this member's certificates, and the authorities that it trusts; None for plain text.
+        protection: returns this node's protection, which greetings compare. None: they do not.
         silence_s: how long a peer can be silent at the TCP level before its connection closes. Use
             at most the shortest election timeout, so that new connections are tried when elections
             begin.
@@ -96,6 +100,7 @@ class TcpLinks:
         rng: random.Random,
         machine: str = METADATA_STORE,
         tls: LinkTls | None = None,
+        protection: Callable[[], Protection] | None = None,
         silence_s: float = SILENCE_S,
         observer: LinkObserver | None = None,
         window_bytes: int = WINDOW_BYTES,
@@ -104,6 +109,8 @@ class TcpLinks:
         self.cluster_id = cluster_id
         self._machine = machine
         self.tls = tls
+        self._protection = protection
+        self._revocation_timer: asyncio.TimerHandle | None = None
         self.silence_s = silence_s
         self.observer = observer or SilentLinkObserver()
         self.on_connected = on_connected
@@ -139,6 +146,20 @@ class TcpLinks:
         host, port = split_address(self._listen)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._accept, host, port)
+        if self.tls is not None and self.tls.revoked() is not None:
+            self._end_revoked(self.tls, None)
+
+    def _end_revoked(self, tls: LinkTls, checked: object) -> None:
+        """Checks the open connections against a new list. New connections check themselves."""
+        revoked = tls.revoked()
+        self._revocation_timer = asyncio.get_running_loop().call_later(
+            REVOCATION_CHECK_S, self._end_revoked, tls, revoked
+        )
+        if revoked is not checked:
+            for inbound in [*self._inbound, *self._strangers]:
+                inbound.end_if_revoked(tls)
+            for link in [*self._links.values(), *self._guests.values()]:
+                link.end_if_revoked(tls)
 
     def _accept(self) -> asyncio.Protocol:
         return Inbound(self) if self.tls is None else BeforeTls(self, self.tls)
@@ -174,6 +195,8 @@ class TcpLinks:
 
     def _stop_listening(self) -> None:
         self._has_closed = True
+        if self._revocation_timer is not None:
+            self._revocation_timer.cancel()
         if self._server is not None:
             stop_listening(self._server)
 
@@ -275,9 +298,32 @@ class TcpLinks:
     def greeting_for(self, peer: NodeName, *, answering: bool) -> Message:
         """Returns the greeting with which a connection to a peer begins."""
         greeting = replace(self._greeter.greet(peer), answering=answering)
+        return self._encode(greeting, peer, "hello")
+
+    def _encode(self, greeting: Greeting, receiver: NodeName, kind: str) -> Message:
+        if self._protection is not None:
+            greeting = replace(greeting, protection=self._protection())
         return encode_greeting(
-            greeting, cluster_id=self.cluster_id, machine=self._machine, receiver=peer
+            greeting,
+            cluster_id=self.cluster_id,
+            machine=self._machine,
+            receiver=receiver,
+            kind=kind,
         )
+
+    def _decode(self, message: Message, kind: str) -> Greeting:
+        """Reads a greeting, and compares the sender's protection with that of this node."""
+        greeting = decode_greeting(
+            message,
+            cluster_id=self.cluster_id,
+            machine=self._machine,
+            receiver=self.name,
+            kind=kind,
+        )
+        if self._protection is None or greeting.protection is None:
+            return greeting
+        weakness = refusal_of(greeting.name, greeting.protection, [self._protection()])
+        return replace(greeting, weakness=weakness)
 
     def answered(self, peer: NodeName, answer: Message) -> tuple[bool, Message | None]:
         """Handles the answer to a greeting.
@@ -293,9 +339,7 @@ class TcpLinks:
             return True, None  # a version that knows no identities
         if kind not in ("welcome", "noted", "refused"):
             raise FrameError(f"the peer answered the greeting with {kind!r}")
-        greeting = decode_greeting(
-            answer, cluster_id=self.cluster_id, machine=self._machine, receiver=self.name, kind=kind
-        )
+        greeting = self._decode(answer, kind)
         if greeting.name != peer:
             raise FrameError(f"{greeting.name!r} answers there, not {peer!r}")
         membership = self._greeter.answered(greeting)
@@ -321,9 +365,7 @@ class TcpLinks:
         if not self._is_open:
             raise FrameError("this node is starting, or has halted")
         try:
-            caller = decode_greeting(
-                greeting, cluster_id=self.cluster_id, machine=self._machine, receiver=self.name
-            )
+            caller = self._decode(greeting, "hello")
         except OtherMachine as error:
             if "identity" not in greeting:
                 raise  # it would take any answer for a welcome
@@ -358,9 +400,7 @@ class TcpLinks:
         if greeting.is_member and kind != "welcome":
             # Who knows the number of this directory counts as a member (`gatekeeper.py`).
             greeting = replace(greeting, birth=replace(greeting.birth, incarnation=0))
-        return encode_greeting(
-            greeting, cluster_id=self.cluster_id, machine=self._machine, receiver=name, kind=kind
-        )
+        return self._encode(greeting, name, kind)
 
     def _welcome(self, inbound: Inbound, caller: Greeting) -> None:
         sender = NodeName(caller.name)
@@ -471,6 +511,11 @@ class _Link:
         """Blocks until the task has ended, after `abort`."""
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
+
+    def end_if_revoked(self, tls: LinkTls) -> None:
+        """Closes the connection if the peer's certificate is revoked."""
+        if self._connection is not None:
+            self._connection.end_if_revoked(tls)
 
     def hurry(self) -> None:
         """Ends the pause before the next attempt to connect."""
