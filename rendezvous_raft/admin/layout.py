@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Annotated, Any, Self, TypeVar
 
 from pydantic import AfterValidator, Field, model_validator
@@ -30,13 +31,11 @@ _PLACE = re.compile(
 
 def _check_host(text: str) -> str:
     host = text.strip("[]")
-    try:
+    with suppress(ValueError):
         check_dialable(str(Address(host, 1)))
-    except ValueError:
-        raise ValueError(
-            f"must be a host name or IP address of one machine, not {text!r}"
-        ) from None
-    return host
+        if not host.startswith(("-", ".")) and ".." not in host:
+            return host
+    raise ValueError(f"must be a host name or IP address of one machine, not {text!r}")
 
 
 Host = Annotated[str, AfterValidator(_check_host)]

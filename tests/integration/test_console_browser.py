@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -28,6 +29,7 @@ from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node
 from rendezvous_raft.devcluster.node_process import fetch_status
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
+from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -119,9 +121,7 @@ async def stage_incident(stack: AsyncExitStack, client: AsyncClient) -> asyncio.
     return in_background(stack, wait)
 
 
-async def test_an_operator_sees_an_incident(
-    page: Page, stack: AsyncExitStack, tmp_path: Path
-) -> None:
+async def two_shards(stack: AsyncExitStack, tmp_path: Path) -> tuple[DevCluster, DevCluster]:
     # Long election timeouts keep the leader in its place on a busy machine.
     def command(_node, config: Path) -> list[str]:
         slow = (
@@ -133,12 +133,19 @@ async def test_an_operator_sees_an_incident(
     settings = ClusterSettings(node_count=3, regions=REGIONS, data_dir=tmp_path / "cluster")
     cluster = DevCluster(settings, report=lambda _event: None, command=command)
     await stack.enter_async_context(cluster)
-    name = (await fetch_status(cluster.nodes[0].http_address))["leader"]
-    follower, victim, leader = sorted(cluster.nodes, key=lambda node: node.name == name)
-    client = await stack.enter_async_context(AsyncClient(leader.grpc_address))
     small = replace(settings, node_count=1, regions=("eu",), shard="s2")
     shard = await stack.enter_async_context(DevCluster(small, report=lambda _event: None))
     await ShardAdmin(AsyncClient, cluster.endpoints).add("s2", shard.endpoints)
+    return cluster, shard
+
+
+async def test_an_operator_sees_an_incident(
+    page: Page, stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    cluster, shard = await two_shards(stack, tmp_path)
+    name = (await fetch_status(cluster.nodes[0].http_address))["leader"]
+    follower, victim, leader = sorted(cluster.nodes, key=lambda node: node.name == name)
+    client = await stack.enter_async_context(AsyncClient(leader.grpc_address))
     (other,) = shard.nodes
     await client.register_branch("posts", regions=["eu"], monitored=False, request_id=OF_S2)
     waiting = await stage_incident(stack, client)
@@ -192,20 +199,22 @@ async def test_an_operator_sees_an_incident(
     await page.text("#request", "0 of 2 branches open")
     assert_clean(page, origin)
 
+    await lose_the_rest(page, cluster, leader.name, follower.name)
+    assert_clean(page, origin, but="net::ERR_")
+
+
+async def lose_the_rest(page: Page, cluster: DevCluster, leader: str, follower: str) -> None:
     # Without a majority, nothing is green.
-    cluster.process(leader.name).kill()
+    cluster.process(leader).kill()
     await page.emulate(width=1200)
     await page.text("#summary .bad", "shard home is down")
     await page.text("#members .bad", "not ready", "no leader")
     assert await page.text(".ok") == ""
     await save(page, "no-majority")
 
-    cluster.process(follower.name).kill()
-    await page.text(
-        ".stale #summary .bad", f"{follower.name} does not answer", "what you see is from"
-    )
+    cluster.process(follower).kill()
+    await page.text(".stale #summary .bad", f"{follower} does not answer", "what you see is from")
     await save(page, "no-answer")
-    assert_clean(page, origin, but="net::ERR_")
 
 
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
@@ -262,7 +271,7 @@ async def test_the_console_says_how_to_get_access(
         CertificateSpec("member", "n1"),
         CertificateSpec("client", "v", role=ClientRole.VIEWER),
     ]
-    own, viewer = authority.issue(specs, valid_for=timedelta(days=1))
+    own, viewer = authority.issue(specs, valid_for=timedelta(days=365))
     config = NodeConfig(
         grpc_address="127.0.0.1:0",
         http_address="127.0.0.1:0",
@@ -270,6 +279,7 @@ async def test_the_console_says_how_to_get_access(
         grpc_tls_key=own.key,
         grpc_tls_client_ca=authority.file,
         authorization="enforce",
+        grpc_tls_crl=authority.revocation_file,
         http_tls=http_tls,
     )
     server = await build_server(config)
@@ -297,3 +307,51 @@ async def test_the_console_says_how_to_get_access(
         await page.text("#summary .ok", "sees no problem")
         assert await page.text("#access") == ""
         assert_clean(page, prefix)
+
+
+async def test_the_console_shows_the_certificates_of_another_shard_and_guards_its_requests(
+    page: Page, stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    authority = Authority.open(tmp_path / "certs", cluster_id="rendezvous")
+
+    def issue(spec: CertificateSpec, days: int) -> ClientTlsFiles:
+        (issued,) = authority.issue([spec], valid_for=timedelta(days=days))
+        return ClientTlsFiles(*map(str, (authority.file, issued.certificate, issued.key)))
+
+    async def start(name: str, days: int, authorization: str):
+        files = issue(CertificateSpec("member", name), days)
+        config = NodeConfig(
+            name=name,
+            grpc_address="127.0.0.1:0",
+            http_address="127.0.0.1:0",
+            grpc_tls_cert=files.tls_cert,
+            grpc_tls_key=files.tls_key,
+            grpc_tls_client_ca=authority.file,
+            grpc_tls_crl=authority.revocation_file,
+            authorization=authorization,
+        )
+        server = await build_server(config)
+        await server.start()
+        stack.push_async_callback(server.close)
+        return server
+
+    home, shard = await start("n1", 365, "audit"), await start("n2", 3, "enforce")
+    operator = issue(CertificateSpec("client", "o", role=ClientRole.OPERATOR), 365)
+    connect = partial(AsyncClient, credentials=operator)
+    await ShardAdmin(connect, home.grpc_address).add("s2", shard.grpc_address)
+    client = await stack.enter_async_context(connect(shard.grpc_address))
+    await client.register_branch("posts", regions=["eu"], request_id=OF_S2)
+    spec = CertificateSpec("client", "m", (), ClientRole.MONITOR, ("posts",), ("eu",))
+    watcher = AsyncClient(shard.grpc_address, credentials=issue(spec, 2))
+    in_background(stack, monitor(await stack.enter_async_context(watcher), "posts", "eu", "s2"))
+
+    await page.visit(f"http://{home.http_address}/console/#request={OF_S2}")
+    await page.text("#members li.warn", "n2", "grpc_tls_cert expires")
+    await page.text("#members p.warn", "monitor m", "authorization is audit on n1; enforce on n2")
+    await page.text("#summary .warn", "warnings")
+    await page.text("#services", "posts", "1 monitor")
+    await save(page, "warnings")
+    # n1 shows its page to anybody, so n2 gives it no requests.
+    await page.text("#waits", "The waits of n2 are missing")
+    await page.text("#request", "enforces roles")
+    assert await page.text("#services a") == ""

@@ -10,15 +10,19 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
+
+from pydantic import TypeAdapter
 
 from rendezvous_raft import errors
 from rendezvous_raft.inputs import suggestion
 from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX
+from rendezvous_raft.tls.protection import SecurityStatus, cluster_warnings
 
 View = dict[str, Any]
 """What `views.py` returns, after it has been through JSON."""
+_SECURITY = TypeAdapter(SecurityStatus)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,7 @@ def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
     has_more = any(view["has_more_places"] for shard in shards for view in shard.views)
     return {
         "shards": summaries,
+        "warnings": _shared_warnings(shards),
         "places": places if with_requests else [{**one, "request_id": None} for one in places],
         "has_more_places": has_more or len(merged) > PLACES_MAX,
         "is_lag_complete": all(shard["health"] == "up" for shard in summaries),
@@ -152,7 +157,7 @@ def _member(node: Answer, listed: View) -> View:
     health, warnings, problem = listed.get("health", "unknown"), [], None
     lag = listed.get("lag")
     if node.view:
-        warnings = list(node.view["warnings"])
+        warnings = list(node.view["security"]["warnings"]) if node.view["security"] else []
         if health == "down" and not node.view["not_ready"]:
             warnings.append("another member cannot reach its Raft port")
         problem = "; ".join(node.view["not_ready"]) or None
@@ -175,6 +180,19 @@ def _member(node: Answer, listed: View) -> View:
         "problem": problem,
         "warnings": warnings,
     }
+
+
+def _shared_warnings(shards: Sequence[ShardAnswers]) -> list[str]:
+    """Returns the warnings of `check health` about monitors, gateways, and nodes that differ."""
+    views = [view for shard in shards for view in shard.views if view["security"]]
+    uses = Counter(view["name"] for view in views)
+    statuses = {
+        f"{view['shard']}/{view['name']}" if uses[view["name"]] > 1 else view["name"]: replace(
+            _SECURITY.validate_python(view["security"]), warnings=()
+        )
+        for view in views
+    }
+    return cluster_warnings(statuses, max((view["now_ms"] for view in views), default=0) / 1000)
 
 
 # Services

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.node.ports import ClusterStatus, MemberStatus
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 FILES = {
     "": "text/html; charset=utf-8",
@@ -53,7 +54,7 @@ class OwnViews:
         node: The node.
         describe: Describes a request of the local replica, given its id and a page token.
         not_ready: Returns the readiness checks that fail.
-        warnings: Returns what needs attention although the node is ready.
+        security: Returns how the node is protected, and which certificates expire.
         enforces_roles: Whether `authorization` is `enforce`.
         facts: What the header of the page shows besides the name of the node.
     """
@@ -64,7 +65,7 @@ class OwnViews:
         *,
         describe: Callable[[str, str], Awaitable[object]],
         not_ready: Callable[[], Sequence[str]],
-        warnings: Callable[[], Sequence[str]],
+        security: Callable[[], SecurityStatus | None],
         enforces_roles: bool,
         facts: dict[str, str],
     ) -> None:
@@ -72,7 +73,7 @@ class OwnViews:
         self._node = node
         self._describe = describe
         self._not_ready = not_ready
-        self._warnings = warnings
+        self._security = security
         self._facts = facts
         self._answers = {
             wanted: SharedAnswer(partial(self._overview, with_requests=wanted))
@@ -111,7 +112,7 @@ class OwnViews:
             "lag": _own_lag(status),
             "now_ms": node.clock.wall_ms(),
             "not_ready": self._not_ready(),
-            "warnings": self._warnings(),
+            "security": self._security(),
             "members": members(status),
             "places": [
                 place if with_requests else dataclasses.replace(place, request_id=None)

@@ -114,6 +114,7 @@ function drawMembers(view) {
   draw(
     "members",
     view.shards.map((shard) => el("div", shardTiles(shard, view))),
+    view.warnings.map((text) => el("div", el("p.tile.warn", `▲ ${text}`))),
     el(
       "p.note",
       allMembers(view).some((member) => member.health === "down") &&
@@ -286,6 +287,7 @@ function drawTimeline(request, view) {
           branch.zone && [" · zone ", named(branch.zone)],
           branch.parent_branch_id && [" · parent ", el("code", branch.parent_branch_id)],
           !branch.monitored && " · unmonitored",
+          branch.ended_by?.length > 0 && [" · ended by ", named(branch.ended_by.join(", "))],
         ),
       ),
       el("div", branch.regions.map((part) => lane(branch, part))),
@@ -377,8 +379,10 @@ function summarise(view) {
   const warn = [
     ...members("up").filter((one) => one.lag > ENTRIES_WARN).map((one) => `${one.name} is behind`),
     ...troubles(
-      allMembers(view).flatMap((one) => one.warnings.map((text) => `${one.name}: ${text}`)),
-      "warnings about members",
+      allMembers(view)
+        .flatMap((one) => one.warnings.map((text) => `${one.name}: ${text}`))
+        .concat(view.warnings),
+      "warnings: see Members",
     ),
     ...lagging("warn"),
   ];
