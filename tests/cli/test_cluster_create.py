@@ -140,7 +140,7 @@ def test_a_run_never_undoes_a_revocation():
         ("", "at least one member"),
         ("--member a", "host"),
         ("--member a=fd00::1", "in brackets"),
-        ("--member a=0.0.0.0", "of one machine"),
+        ("--member a=0.0.0.0", "of one machine"),  # tidy: allow all-interfaces: it is refused
         ("--member a=-oProxy", "of one machine"),
         ("--member ../a=h", "letters, digits"),
         ("--member a=h:80", "port"),

@@ -237,11 +237,8 @@ def with_one_region(config: Path, setting: str) -> None:
     config.write_text(text[: text.index('[[regions]]\nname = "us"')], "utf-8")
 
 
-def test_gateways_follow_the_file_and_leave_nothing_behind(
-    config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The simulation cannot replace the machines of a group, so those calls have stand-ins."""
-    ec2, elb, groups = (session.client(one, REGIONS[0]) for one in ("ec2", "elbv2", "autoscaling"))
+def stand_in_for_refreshes(groups: Any, monkeypatch: pytest.MonkeyPatch) -> tuple[list, dict]:
+    """Returns the refreshes, the latest first, and the status that the next one gets."""
     refreshes: list[dict[str, str]] = []
     outcome = {"Status": "Successful"}
 
@@ -264,6 +261,15 @@ def test_gateways_follow_the_file_and_leave_nothing_behind(
         monkeypatch.setattr(groups, name, stand_in)
     monkeypatch.setattr("deploy.aws.groups.STALL_S", 0)
     monkeypatch.setattr("deploy.aws.groups.POLL_S", 0)
+    return refreshes, outcome
+
+
+def test_gateways_follow_the_file_and_leave_nothing_behind(
+    config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The simulation cannot replace the machines of a group, so those calls have stand-ins."""
+    ec2, elb, groups = (session.client(one, REGIONS[0]) for one in ("ec2", "elbv2", "autoscaling"))
+    refreshes, outcome = stand_in_for_refreshes(groups, monkeypatch)
     monkeypatch.setattr(Account, "_client", lambda _, *where: session.client(*where))
 
     def update(old: str = "", new: str = "", status: int = 0) -> str:

@@ -57,6 +57,7 @@ async def stack() -> AsyncIterator[AsyncExitStack]:
 async def save(page: Page, name: str) -> None:
     if SCREENSHOTS:
         Path(SCREENSHOTS).mkdir(parents=True, exist_ok=True)
+        await page.evaluate("document.activeElement.blur()")
         await page.screenshot(Path(SCREENSHOTS, f"{name}.png"))
 
 
@@ -165,7 +166,6 @@ async def test_an_operator_sees_an_incident(
     await page.text("#members .ok", other.name)
     await page.evaluate(f"location.hash = new URLSearchParams({{request: {OF_S2!r}}})")
     await page.text("#request", "shard s2", "1 of 1 branch open", "unmonitored")
-    await save(page, "follower")
     assert_clean(page, origin)
     shard.process(other.name).kill()
     await page.text("#summary .bad", "shard s2 is down", "lags in ap")
@@ -175,7 +175,6 @@ async def test_an_operator_sees_an_incident(
     assert await page.text("#services .ok") == ""
     await page.evaluate("location.hash = 'request=publish-4711'")
     await page.text("#request", f"wait at {leader.name}")
-    await page.evaluate("document.activeElement.blur()")
     await save(page, "console")
     assert_clean(page, origin, but="status of 503")
 

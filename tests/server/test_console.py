@@ -65,8 +65,16 @@ def view_of(name: str, *, lone: int = 0, lag_s: float | None = 0, **more: object
     """Returns the answer of a follower that knows one monitor of a group, and `lone` others."""
     place = {"service": "posts", "region": "eu", "lag_s": lag_s, "request_id": f"at-{name}"}
     view = {
-        "name": name, "leader": "n1", "term": 1, "revision": 1, "lag": 0, "now_ms": 0,
-        "not_ready": [], "security": None, "has_more_places": False, "members": [],
+        "name": name,
+        "leader": "n1",
+        "term": 1,
+        "revision": 1,
+        "lag": 0,
+        "now_ms": 0,
+        "not_ready": [],
+        "security": None,
+        "has_more_places": False,
+        "members": [],
         "places": [{**place, "monitors": 1 + lone, "lone_monitors": lone}],
         "waits": {"total": 0, "oldest": []},
     }

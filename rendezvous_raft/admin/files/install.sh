@@ -21,7 +21,8 @@ elif [ $# = 1 ]; then
     copy=$(mktemp -d) || exit
     trap "rm -rf \"$copy\"" EXIT
     mkdir "$copy/files" && tar -x -o -f - -C "$copy/files" || exit
-    if [ "$(id -u)" = 0 ]; then bash "$copy/files/install.sh"; else sudo -n bash "$copy/files/install.sh"; fi'
+    if [ "$(id -u)" = 0 ]; then bash "$copy/files/install.sh"
+    else sudo -n bash "$copy/files/install.sh"; fi'
   exit
 fi
 
@@ -31,7 +32,9 @@ if [ "$(id -u)" != 0 ]; then
 fi
 # A node's data belongs to its name and its cluster.
 installed=/etc/rendezvous/rendezvous.toml
-owner() { sed -n -E "/^\[/q; s/^ *(name|cluster_id) *= *[\"']([^\"']*).*/\1=\2/p" "$1" | sort | xargs; }
+owner() {
+  sed -n -E "/^\[/q; s/^ *(name|cluster_id) *= *[\"']([^\"']*).*/\1=\2/p" "$1" | sort | xargs
+}
 if [ "$unit" = rendezvous ] && [ -e "$installed" ] &&
   [ "$(owner "$installed")" != "$(owner "$work/settings.toml")" ]; then
   echo "error: this machine has another node ($(owner "$installed")), and nothing was changed." \

@@ -1,4 +1,4 @@
-# Installs a node, a monitor or a gateway as a systemd service. Run it as root, as often as you like.
+# Installs a node, a monitor or a gateway as a systemd service. It needs root, and can be repeated.
 # The lines above set these variables:
 #   work      the directory with the wheel, the unit, settings.toml and the certificates
 #   unit      the name of the service
@@ -23,7 +23,7 @@ if [ ! -e "$releases/$release/complete" ]; then
   touch "$releases/$release/complete"
 fi
 
-# put FILE TARGET OPTION...: a running process reloads its certificates, and must not see half a file.
+# put FILE TARGET OPTION...: a process that reloads its certificates must not see half a file.
 put() {
   install "${@:3}" "$work/$1" "$2.new"
   mv -f "$2.new" "$2"

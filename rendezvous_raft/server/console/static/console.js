@@ -135,6 +135,7 @@ function placeLevel(place, view) {
 function placeTile(place, view) {
   if (!place) return el("small", "–");
   let lag = place.lag_s ? duration(place.lag_s) : "nothing open";
+  if (!place.lag_s && !view.is_lag_complete) lag = "no lag seen";
   if (!place.is_lag_known && !place.lag_s) lag = "? unknown";
   const level = placeLevel(place, view);
   const mark = { bad: "✕ ", warn: "▲ " }[level];
@@ -148,7 +149,7 @@ function placeTile(place, view) {
 function drawServices(view) {
   if (!view.places.length) {
     const none = "No monitor has subscribed, and no monitored branch is open.";
-    return draw("services", el("p", view.is_lag_complete ? none : "Unknown: a shard is not ready."));
+    return draw("services", el("p", view.is_lag_complete ? none : "Unknown: a shard is down."));
   }
   const rank = (place) => ["bad", "warn"].includes(placeLevel(place, view));
   const rows = new Map(); // the services that lag come first
