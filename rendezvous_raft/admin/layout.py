@@ -84,7 +84,7 @@ class Client(SettingsTable):
     region: RegionName | None = None
 
 
-_Entry = TypeVar("_Entry", Member, Monitor, Client)
+_Entry = TypeVar("_Entry", bound=Member | Monitor | Client)
 
 
 class Layout(SettingsTable):
@@ -153,7 +153,7 @@ class Layout(SettingsTable):
 
     @model_validator(mode="after")
     def _check_addresses(self) -> Self:
-        places = [
+        places: list[tuple[Member | Monitor, Address]] = [
             *((one, Address(one.host, one.port + i)) for one in self.members for i in range(3)),
             *((one, Address(one.host, one.port)) for one in self.monitors),
         ]

@@ -327,14 +327,14 @@ def _assemble(
         engine_idle_s=engine_idle_s,
         security=security,
     )
-    views = store and _console_views(config, store, checks)
+    views = _console_views(config, store, checks) if store else None
     routing = _add_handlers(
         config, ports, checks, access, views, node=node, store=store, metrics=metrics, drain=drain
     )
     http = HttpServer(
         node=node,
         store=store,
-        survey=views and Survey(views, credentials=tls_files(config)),
+        survey=Survey(views, credentials=tls_files(config)) if views else None,
         checks=checks,
         config=config,
         version=version,

@@ -33,7 +33,8 @@ ALLOWED = {
         "Subscribe SubscribeBranches": {"monitor"},
         "CheckRequest CheckRequestByRegions CheckStatus FetchDependencies DescribeRequest"
         " WatchRequest GetNumPreventedInconsistencies": {"client", "viewer"},
-        "ListRequests GetClusterStatus GetDigest DescribeShard GetConsoleView": {"viewer"},
+        "ListRequests GetClusterStatus GetDigest DescribeShard": {"viewer"},
+        "GetConsoleView": {"viewer", "member"},
         "TakeSnapshot SaveSnapshot TransferLeadership InitCluster AddMember RemoveMember"
         " ForgetService PutShard SetShardNote CopyShardMap HandOverShard AdoptShard": set(),
     }.items()

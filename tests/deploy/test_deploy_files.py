@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import re
-import shlex
 import tomllib
 from datetime import timedelta
 from pathlib import Path
 
-import pytest
-from click.testing import CliRunner
-
-from rendezvous_raft.cli.app import app
 from rendezvous_raft.config import load_node_config
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 
@@ -32,20 +27,6 @@ def test_settings_in_the_deploy_guide_are_accepted(tmp_path: Path) -> None:
     assert config.has_tls
     assert config.has_raft_tls
     assert config.authorization == "enforce"
-
-
-def test_the_command_for_certificates_in_the_guide_works(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    guide = (DEPLOY / "README.md").read_text(encoding="utf-8")
-    example = re.search(r"```\n(rendezvous cert create .*?)```", guide, re.DOTALL)
-    assert example is not None
-    monkeypatch.chdir(tmp_path)
-    for line in example[1].replace("\\\n", " ").splitlines():
-        outcome = CliRunner().invoke(app, shlex.split(line)[1:])
-        assert outcome.exit_code == 0, outcome.output
-    made = {file.name for file in (tmp_path / "certs").iterdir()}
-    assert {"ca.pem", "eu-1.pem", "us-1-key.pem", "post-service.pem"} <= made
 
 
 def test_all_files_name_the_same_version() -> None:

@@ -112,6 +112,7 @@ def test_a_gateway_reports_to_its_group_when_it_is_ready(aws: SimulatedAws, conf
         succeed(config, "logs", "eu-1")
     (instance,) = [file.parent.name for file in aws.directory.glob("*/rendezvous-gateway.pid")]
     assert aws.ready_gateways == {instance}
+    succeed(config, "down", "--yes")
 
 
 def test_a_cluster_works_through_updates_and_the_loss_of_a_machine(
