@@ -116,6 +116,10 @@ def branch_facts(branch: BranchDescription) -> list[str]:
         facts.append(branch.kind.value)
     if not branch.monitored:
         facts.append("unmonitored")
+    if branch.writer:
+        facts.append(f"registered by {branch.writer}")
+    if branch.ended_by:
+        facts.append(f"ended by {', '.join(branch.ended_by)}")
     if branch.locator:
         facts.append(f"locator {branch.locator.decode('utf-8', 'backslashreplace')!r}")
     return facts

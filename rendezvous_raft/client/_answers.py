@@ -414,6 +414,8 @@ def _branch(branch: types.BranchDescription) -> results.BranchDescription:
         registered_at=time_of(branch.registered_at),
         status=status_of(branch.status),
         verdict=_VERDICTS.get(branch.verdict),
+        writer=branch.writer,
+        ended_by=tuple(branch.ended_by),
     )
 
 

@@ -227,6 +227,10 @@ class BranchDescription:
     verdict: Verdict | None = None
     """Whether the branch blocks a wait with the given scope, and if not, why. None: the call had no
     scope, or the node is newer than this client and gave a reason that it does not know."""
+    writer: str = ""
+    """Name of the client that registered it. Empty: the cluster has not recorded that."""
+    ended_by: tuple[str, ...] = ()
+    """Names of those who have closed it in some region, apart from its monitors."""
 
 
 @dataclass(frozen=True, slots=True)

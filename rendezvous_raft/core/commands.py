@@ -37,6 +37,8 @@ EVIDENCE_VERSION = 3
 """The first command version that remembers the past, looks up branches and announces names."""
 SHARDS_VERSION = 4
 """The first command version with shards. Only the first command for shards activates it."""
+WRITERS_VERSION = 5
+"""The first command version that names callers. Only a cluster with roles activates it."""
 
 
 @value
@@ -95,6 +97,8 @@ class RegisterBranches:
     request_id: RequestId
     branches: tuple[NewBranch, ...]
     at_ms: int
+    caller: str = ""
+    """Becomes the writer of the new branches. Empty: not known."""
 
 
 @value
@@ -112,6 +116,8 @@ class RegisterNumbered:
     prefix: str
     branches: tuple[NewBranch, ...]
     at_ms: int
+    caller: str = ""
+    """As in `RegisterBranches`."""
 
 
 @value
@@ -121,6 +127,8 @@ class CloseBranches:
     command_id: CommandId
     closes: tuple[Close, ...]
     at_ms: int
+    caller: str = ""
+    """Is added to `ended_by` of the branches that this closes. Empty: a monitor, or not known."""
 
 
 @value

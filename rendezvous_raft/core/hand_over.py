@@ -58,6 +58,8 @@ class HandedBranch(NamedTuple):
     new: NewBranch
     at_ms: int
     closed_at_ms: list[int | None]
+    writer: str = ""
+    ended_by: tuple[str, ...] = ()
 
 
 class HandedRequest(NamedTuple):
@@ -144,11 +146,13 @@ def _past_rows(
 
 
 def _branch_fields(branch: Branch) -> Row:
+    # The names take the place of `true`, because versions without them accept any true value there.
+    has_names = branch.monitored and (branch.writer or branch.ended_by)
     return [
         [branch.branch_id, branch.service, branch.tag, branch.zone, branch.parent_branch_id],
         branch.kind.value,
         branch.regions,
-        branch.monitored,
+        [branch.writer, *branch.ended_by] if has_names else branch.monitored,
         b64encode(branch.locator).decode(),
         branch.at_ms,
         branch.closed_at_ms or [None] * branch.slots,
@@ -198,7 +202,9 @@ def _read_branch(fields: Any) -> HandedBranch:
         raise ValueError("the regions do not fit")
     content = BranchKind(kind), regions, zone, parent, bool(monitored), b64decode(locator)
     closed_at_ms = [None if time_ms is None else _whole(time_ms) for time_ms in closed]
-    return HandedBranch(NewBranch(branch_id, service, tag, *content), _whole(at_ms), closed_at_ms)
+    writer, *ended_by = map(_text, monitored) if isinstance(monitored, list) else ("",)
+    new = NewBranch(branch_id, service, tag, *content)
+    return HandedBranch(new, _whole(at_ms), closed_at_ms, writer, tuple(ended_by))
 
 
 def _text(value: object) -> Any:

@@ -2,7 +2,8 @@
 
 Rule 1: this file decides every change of the replicated state. (`model.State` only updates its
 indexes.)
-Rule 2: nothing here depends on the clock, on the node, or on the caller.
+Rule 2: nothing here depends on the clock or on the node. A command may name its caller, which is
+stored and decides nothing: the node that proposes a command has checked the caller's rights.
 Rule 3: `apply` works for every command. It never raises, blocks or logs. For a command that the
 state does not allow, it returns `Rejected`.
 
@@ -47,6 +48,7 @@ from rendezvous_raft.core.branch_validation import (
 )
 from rendezvous_raft.core.commands import (
     KEYED_ID_BYTES,
+    WRITERS_VERSION,
     ActivateVersion,
     AdoptPart,
     AnnounceNames,
@@ -259,8 +261,9 @@ class StateMachine:
         elif fresh:
             self._before_change(request, None)
         opened: list[BranchOpened] = []
+        writer = command.caller and self._stored_name(command.caller)
         for new in fresh:
-            opened.append(self._add_branch(request, new, command.at_ms))  # noqa: PERF401 - faster
+            opened.append(self._add_branch(request, new, command.at_ms, writer))  # noqa: PERF401
         if fresh and not events:
             self._touch(request)
         events += self._after_look_ups(opened) if state.look_ups else opened
@@ -276,7 +279,9 @@ class StateMachine:
         if command.branches:
             branches = name_branches(state, request_id, command.prefix, command.branches)
             answer = self._register_branches(
-                RegisterBranches(command.command_id, request_id, branches, command.at_ms)
+                RegisterBranches(
+                    command.command_id, request_id, branches, command.at_ms, command.caller
+                )
             )
         else:
             answer = self._register_request(
@@ -286,7 +291,14 @@ class StateMachine:
             state.numbers[command.prefix] = after
         return answer
 
-    def _add_branch(self, request: Request, new: NewBranch, at_ms: int) -> BranchOpened:
+    def _stored_name(self, caller: str) -> str:
+        """Returns the name to store. A command with a name may precede `ActivateVersion`."""
+        self.state.version = max(self.state.version, WRITERS_VERSION)
+        return sys.intern(caller)
+
+    def _add_branch(
+        self, request: Request, new: NewBranch, at_ms: int, writer: str
+    ) -> BranchOpened:
         state = self.state
         state.branch_sequence += 1
         # Many branches share the same names. Interning keeps each name in memory once.
@@ -306,6 +318,8 @@ class StateMachine:
             state.revision,
             state.branch_sequence,
             (1 << len(new.regions)) - 1 or 1,
+            None,
+            writer,
         )
         state.add_branch(request, branch)
         if new.parent_branch_id:
@@ -338,10 +352,13 @@ class StateMachine:
 
     def _close_branches(self, command: CloseBranches) -> _Answer:
         events: list[Event] = []
-        outcomes = [self._close(close, command.at_ms, events) for close in command.closes]
+        caller = command.caller and self._stored_name(command.caller)
+        outcomes = [self._close(close, command.at_ms, events, caller) for close in command.closes]
         return BranchesClosed(tuple(outcomes)), tuple(events)
 
-    def _close(self, close: Close, at_ms: int, events: list[Event]) -> CloseOutcome:
+    def _close(
+        self, close: Close, at_ms: int, events: list[Event], caller: str = ""
+    ) -> CloseOutcome:
         branch = self.state.branches.get(close.branch_id)
         if branch is None:
             if close.branch_id in self.state.expired_branches:
@@ -358,6 +375,8 @@ class StateMachine:
         request = self.state.requests[branch.request_id]
         self._before_change(request, branch)
         regions = branch.close(bits, at_ms)
+        if caller and caller not in branch.ended_by:
+            branch.ended_by += (caller,)
         self.state.count_regions(regions, -1)
         if close.all_regions and self.state.past and branch.service in self.state.announced:
             self.state.past.withdrawn.add([branch.branch_id], self.state.time_ms)
@@ -760,7 +779,7 @@ class StateMachine:
         else:
             self._before_change(request, None)
         events: list[Event] = []
-        for new, at_ms, closed_at_ms in row.branches:
+        for new, at_ms, closed_at_ms, writer, ended_by in row.branches:
             if new.branch_id in state.branches or new.branch_id in state.expired_branches:
                 # Callers have chosen the same id in two shards, and the state has room for one.
                 request.doubt = evidence.Doubt.FORGOTTEN.value
@@ -769,8 +788,10 @@ class StateMachine:
                     self._before_change(state.requests[twin.request_id], None)
                     state.requests[twin.request_id].doubt = request.doubt
                 continue
-            opened = self._add_branch(request, new, at_ms)
+            opened = self._add_branch(request, new, at_ms, "")
             branch = state.branches[new.branch_id]
+            if state.version >= WRITERS_VERSION:  # an older member does not read the names
+                branch.writer, branch.ended_by = sys.intern(writer), ended_by
             for slot, closed_ms in enumerate(closed_at_ms):
                 if closed_ms is not None:
                     state.count_regions(branch.close(1 << slot, closed_ms), -1)

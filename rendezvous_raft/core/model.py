@@ -33,7 +33,7 @@ from rendezvous_raft.types import (
 
 REQUEST_BYTES = 650
 """Estimated memory of a request without branches, with its place in every index."""
-BRANCH_BYTES = 471
+BRANCH_BYTES = 487
 """Estimated memory of a branch with empty ids and no names, with its place in every index."""
 LEASE_BYTES = 1_000
 """Estimated memory of a wait lease, group member, look-up or announced name."""
@@ -89,6 +89,10 @@ class Branch:
     """Bit i is set while `regions[i]` is open; bit 0 stands for a global or regionless branch."""
     closed_at_ms: list[int | None] | None = None
     """When each region was closed, in the order of `regions`. None until the first close."""
+    writer: str = ""
+    """Who registered it. Empty if the cluster did not know, and then any client may withdraw it."""
+    ended_by: tuple[str, ...] = ()
+    """Who has closed it in some region, apart from its monitors."""
 
     @property
     def slots(self) -> int:

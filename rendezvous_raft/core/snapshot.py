@@ -359,7 +359,7 @@ def _dependant_fields(request: Request) -> Row:
 
 
 def _branch_fields(branch: Branch) -> Row:
-    return [
+    fields: Row = [
         branch.branch_id,
         branch.service,
         branch.tag,
@@ -376,6 +376,9 @@ def _branch_fields(branch: Branch) -> Row:
         branch.open_mask.to_bytes((branch.slots + 7) // 8, "big"),
         branch.closed_at_ms and list(branch.closed_at_ms),
     ]
+    if branch.writer or branch.ended_by:  # without names, the row is that of earlier versions
+        fields += branch.writer, *branch.ended_by
+    return fields
 
 
 def _scope_fields(scope: Scope) -> Row:
@@ -530,7 +533,8 @@ def _load_branches(state: State, request: Request, branches: list[list[Any]]) ->
 
 
 def _load_branch(request_id: RequestId, fields: list) -> Branch:  # type: ignore[type-arg]
-    branch_id, service, tag, kind, regions, *middle, open_mask, closed_at_ms = fields
+    branch_id, service, tag, kind, regions, *middle, open_mask, closed_at_ms = fields[:14]
+    writer, *ended_by = map(sys.intern, fields[14:] or [""])
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
     # Many branches share the same names. Interning keeps each name in memory once.
     return Branch(
@@ -549,6 +553,8 @@ def _load_branch(request_id: RequestId, fields: list) -> Branch:  # type: ignore
         sequence=sequence,
         open_mask=int.from_bytes(open_mask, "big"),
         closed_at_ms=closed_at_ms and list(closed_at_ms),
+        writer=writer,
+        ended_by=tuple(ended_by),
     )
 
 

@@ -18,6 +18,11 @@ from rendezvous_raft.node.ports import NodeObserver, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
+MESSAGES_PER_TURN_MAX = 32
+"""Messages with a single event that all subscriptions together send in one turn of the loop."""
+MESSAGE_PAUSE_FACTOR = 3
+"""The pause after such a turn, in multiples of its duration. gRPC completes the messages in it."""
+
 
 class _Places:
     """A `with` block that counts the calls in it."""
@@ -79,6 +84,8 @@ class Admission:
         self._blocked: dict[_EngineWait, None] = {}
         """The calls that wait for the engine. `stall` ends them."""
         self._long_read = asyncio.Lock()
+        self._message_places = asyncio.Semaphore(MESSAGES_PER_TURN_MAX)
+        self._messages_in_turn = 0
         self._measured_at = -1
         self._state_bytes = 0
         """The size of the state at that revision."""
@@ -117,6 +124,31 @@ class Admission:
         """Returns a block that waits for the engine. Raises `NotReady` when the replica stalls."""
         self._refuse_when_stalled()
         return _EngineWait(self._blocked)
+
+    async def turn_for_message(self) -> None:
+        """Blocks until a subscriber that takes one event in each message may get the next one.
+
+        Such a message costs as much as a small call. If hundreds of streams with a backlog each
+        sent one in every turn of the event loop, a new call would wait for seconds, because gRPC
+        needs several turns to accept one call. So the streams share a number of places, and the
+        places of one turn are free again after a pause, in which the turns are short. A stream
+        holds no place while its client does not read.
+        """
+        await self._message_places.acquire()
+        self._messages_in_turn += 1
+        if self._messages_in_turn == 1:
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._pause_messages, loop.time())
+
+    def _pause_messages(self, begun_s: float) -> None:
+        loop, count = asyncio.get_running_loop(), self._messages_in_turn
+        self._messages_in_turn = 0
+
+        def free() -> None:
+            for _ in range(count):
+                self._message_places.release()
+
+        loop.call_later(MESSAGE_PAUSE_FACTOR * (loop.time() - begun_s), free)
 
     async def turn_for_long_read(self) -> None:
         """Blocks until the caller may read much of the state. It must do so without an `await`.

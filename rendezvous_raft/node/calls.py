@@ -44,6 +44,8 @@ class BranchRegistration:
     await_registration_s: float = 0.0
     may_delay: bool = False
     """Whether nobody waits for the answer (W8)."""
+    caller: str = ""
+    """The name to store as the writer. Empty: none."""
 
 
 @value
@@ -59,6 +61,8 @@ class NumberedRegistration:
     command_id: CommandId | None = None
     """The same for every attempt of a call, so that a retry gets the first result. None for a new
     id."""
+    caller: str = ""
+    """As in `BranchRegistration`."""
 
 
 class CloseGuard(Protocol):
@@ -89,6 +93,8 @@ class BranchClosing:
     """Whether nobody waits for the answer, and the sender follows a change feed (W8)."""
     guard: CloseGuard | None = None
     """A close that it refuses has no effect, and the outcome `REGION_NOT_OF_BRANCH`."""
+    caller: str = ""
+    """The name to store with the branches that are closed. Empty: none."""
 
 
 @value
@@ -246,6 +252,8 @@ class BranchDescription:
     """None if the query had no scope."""
     position: int = 0
     """The number of branches of the request that were registered before it."""
+    writer: str = ""
+    ended_by: tuple[str, ...] = ()
 
 
 @value

@@ -249,6 +249,8 @@ def _describe_branch(
         status=Status.OPEN if branch.open_mask else Status.CLOSED,
         verdict=verdict,
         position=position,
+        writer=branch.writer,
+        ended_by=branch.ended_by,
     )
 
 

@@ -17,7 +17,13 @@ import asyncio
 from collections.abc import Callable
 
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, ActivateVersion, BeginPast, Pulse
+from rendezvous_raft.core.commands import (
+    EVIDENCE_VERSION,
+    WRITERS_VERSION,
+    ActivateVersion,
+    BeginPast,
+    Pulse,
+)
 from rendezvous_raft.core.queries import remembers_from
 from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.expiry import Expiry
@@ -54,7 +60,9 @@ class Housekeeping:
         groups: GroupKeeper,
         names: Names,
         set_stalled: Callable[[str | None], None],
+        has_roles: bool = False,
     ) -> None:
+        self._has_roles = has_roles
         self._replicator = replicator
         self._limits = limits
         self._clock = clock
@@ -140,6 +148,8 @@ class Housekeeping:
         """Activates the newest version of commands that all members know, and its memory (T6)."""
         # A single cluster keeps its formats, so `shards.py` activates the version with shards.
         version = min(status.command_version, EVIDENCE_VERSION)
+        if self._has_roles and status.command_version >= WRITERS_VERSION:
+            version = WRITERS_VERSION
         if version > self._replicator.state.state.version:
             activate = ActivateVersion(self._ids.command_id(), version)
             await self._replicator.propose(activate, deadline_s=deadline_s)

@@ -15,6 +15,7 @@ from typing import cast
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import (
+    WRITERS_VERSION,
     Barrier,
     Close,
     CloseBranches,
@@ -134,6 +135,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         limits: NodeLimits,
         observer: NodeObserver,
         early_release: bool = True,
+        has_roles: bool = False,
     ) -> None:
         super().__init__(
             name=name, region=region, replicator=replicator, clock=clock, ids=ids, limits=limits
@@ -190,6 +192,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             groups=self._groups,
             names=self.names,
             set_stalled=self._set_stalled,
+            has_roles=has_roles,
         )
         self._housekeeping_task: asyncio.Task[None] | None = None
         replicator.set_listener(self._on_applied, self._on_state_replaced)
@@ -283,9 +286,28 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self.shards.refuse_foreign(registration.request_id)
         self._admission.refuse_growth(self.replicator)
         command = RegisterBranches(
-            self.ids.command_id(), registration.request_id, branches, self.clock.wall_ms()
+            self.ids.command_id(),
+            registration.request_id,
+            branches,
+            self.clock.wall_ms(),
+            self._storable(registration.caller),
         )
         return self._writes.begin(command, deadline_s, may_delay=registration.may_delay)
+
+    @property
+    def stores_callers(self) -> bool:
+        """Whether every member can apply a command that names its caller.
+
+        The leader takes up to a second to activate the version. Branches of that second need their
+        writers too, so it is enough that all members are known to support it.
+        """
+        return (
+            self.replicator.state.state.version >= WRITERS_VERSION
+            or self.replicator.status().command_version >= WRITERS_VERSION
+        )
+
+    def _storable(self, caller: str) -> str:
+        return caller if caller and self.stores_callers else ""
 
     async def _parents_appear(self, registration: BranchRegistration, end_s: float) -> bool:
         """Blocks until every parent is registered, and returns False if `end_s` comes first.
@@ -318,6 +340,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             registration.prefix,
             registration.branches,
             self.clock.wall_ms(),
+            self._storable(registration.caller),
         )
         result, revision = await self._propose(command, deadline_s)
         return cast("RequestRegistered | BranchesRegistered", result), revision
@@ -417,7 +440,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         verdicts: list[bool | None],
         deadline_s: float,
     ) -> tuple[list[CloseOutcome], Revision]:
-        """Proposes only what the guard allows: the state machine does not know who sent a close.
+        """Proposes only what the guard allows: the state machine does not check who sent a close.
 
         A branch that this replica lacks may be in the log already. So the node first commits and
         applies another command. The answer then does not depend on its lag.
@@ -461,7 +484,9 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self, closing: BranchClosing, closes: tuple[Close, ...], deadline_s: float
     ) -> tuple[list[CloseOutcome], Revision]:
         command_id = closing.command_id or self.ids.command_id()
-        command = CloseBranches(command_id, closes, self.clock.wall_ms())
+        command = CloseBranches(
+            command_id, closes, self.clock.wall_ms(), self._storable(closing.caller)
+        )
         result, revision = await self._propose(command, deadline_s, may_delay=closing.may_delay)
         return list(cast("BranchesClosed", result).outcomes), revision
 
@@ -504,6 +529,10 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             Draining, NotReady: this node shuts down or has halted. Subscribe on another one.
         """
         return self._subscriptions.subscribe(key)
+
+    async def turn_for_message(self) -> None:
+        """Blocks until a subscription may send its next event in a message of its own."""
+        await self._admission.turn_for_message()
 
     def watch(
         self, query: DescriptionQuery, *, deadline_s: float

@@ -17,6 +17,7 @@ from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,
     GROUPS_VERSION,
     SHARDS_VERSION,
+    WRITERS_VERSION,
     ActivateVersion,
     AdoptPart,
     AnnounceNames,
@@ -53,7 +54,7 @@ from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import BranchKind
 
-COMMAND_VERSION = SHARDS_VERSION
+COMMAND_VERSION = WRITERS_VERSION
 """The highest command version that this software can apply. Each kind of command is encoded with
 the version that introduced it, so an older version can read every command that it knows."""
 WHOLE_MAX = 2**48
@@ -84,6 +85,8 @@ def decode_entry(encoded: bytes) -> Entry[Command]:
 def encode_command(command: Command) -> bytes:
     """Returns a command as one msgpack value."""
     kind, fields = _ENCODERS[type(command)](command)
+    if caller := getattr(command, "caller", ""):
+        kind, fields = f"{kind}-by", [*fields, caller]
     encoded: bytes = _packer.pack([_VERSIONS[kind], kind, command.command_id, *fields])
     return encoded
 
@@ -337,11 +340,23 @@ _DECODERS_V4: dict[str, Callable[..., Command]] = {
     "seal": lambda i, name: SealShard(i, _text(name)),
     "adopt": lambda i, part, at: AdoptPart(i, _bytes(part), _whole(at)),
 }
+_DECODERS_V5: dict[str, Callable[..., Command]] = {
+    "branches-by": lambda i, rid, branches, at, by: RegisterBranches(
+        i, _text(rid), tuple(map(_decode_branch, branches)), _whole(at), _text(by)
+    ),
+    "numbered-by": lambda i, rid, prefix, branches, at, by: RegisterNumbered(
+        i, _text(rid), _text(prefix), tuple(map(_decode_branch, branches)), _whole(at), _text(by)
+    ),
+    "closes-by": lambda i, closes, at, by: CloseBranches(
+        i, tuple(map(_decode_close, closes)), _whole(at), _text(by)
+    ),
+}
 _DECODERS = {
     1: _DECODERS_V1,
     GROUPS_VERSION: _DECODERS_V2,
     EVIDENCE_VERSION: _DECODERS_V3,
     SHARDS_VERSION: _DECODERS_V4,
+    WRITERS_VERSION: _DECODERS_V5,
 }
 """The kinds of commands, by the version that introduced them."""
 _VERSIONS = {kind: version for version, kinds in _DECODERS.items() for kind in kinds}

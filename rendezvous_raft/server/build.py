@@ -175,7 +175,12 @@ async def build_server(config: NodeConfig) -> Server:
     """
 
     def make(parts: MemberParts) -> Node:
-        return Node(**parts.common, observer=parts.metrics.node, early_release=config.early_release)
+        return Node(
+            **parts.common,
+            observer=parts.metrics.node,
+            early_release=config.early_release,
+            has_roles=parts.access.mode != "off",
+        )
 
     return await build_member(config, STORE, make)
 
@@ -230,6 +235,8 @@ async def build_member(
             )
         )
         store = member if isinstance(member, Node) else None
+        if store is not None:
+            security.records_writers = lambda: store.stores_callers
         server = _assemble(
             config,
             member,

@@ -201,7 +201,10 @@ async def test_no_call_fails_on_the_way_from_off_to_enforce(secured, caplog):
 
         found = {line.get("identity") for line in cluster.audited("audit")}
         assert found - {None} == {"writer", "reader", "watcher"}
-        assert cluster.audited("off") == cluster.audited("enforce") == []
+        others = cluster.audited("off") + cluster.audited("enforce")
+        assert {(line["event"], line["decision"]) for line in others} == {
+            ("branch_ended", "allowed")
+        }
         with pytest.raises(PermissionDenied, match="names no role"):
             await (await cluster.client("roleless")).register_request("r")
         await check_the_commands(cluster)

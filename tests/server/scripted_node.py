@@ -301,6 +301,9 @@ class ScriptedNode:
             **options,
         )
 
+    async def turn_for_message(self):
+        pass
+
     async def subscribe(self, key: SubscriptionKey) -> AsyncGenerator[list[Any]]:
         self.calls.append(Called("subscribe", key, 0.0, {}))
         try:

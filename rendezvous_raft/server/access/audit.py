@@ -1,5 +1,7 @@
 """The audit log: one line of JSON for each administrative or refused call.
 
+It also has a line for each branch that somebody other than its monitor has ended.
+
 The event loop only queues a line; a thread writes the file. Anybody can cause refusals at will, so
 their lines are limited for each caller and in total. Administrative calls never count against
 these limits.
@@ -30,6 +32,8 @@ LINES_PER_CALLER_MAX = 20
 """Limited lines of one caller in one interval."""
 LINES_MAX = 200
 """Limited lines of all callers in one interval."""
+ENDS_PER_CALLER_MAX = 1_000
+"""Lines about the branches that one caller has ended in one interval: one full call."""
 LINES_QUEUED_MAX = 10_000
 """Lines that wait for the disk. Limited lines may fill half of the queue."""
 TEXT_CHARS_MAX = 512
@@ -128,6 +132,8 @@ class AuditLog:
         self._began_s = time.monotonic()
         self._lines: Counter[str] = Counter()
         """Limited lines of this interval, by caller."""
+        self._ends: Counter[str] = Counter()
+        """The same for ended branches. Refusals must not use up their room."""
         self._left_out = 0
 
     def record(
@@ -143,14 +149,13 @@ class AuditLog:
         is_limited: bool = True,
     ) -> None:
         """Writes a line, unless the limits leave it out. Only then does it not call `targets`."""
-        if is_limited and not self._has_room(caller.name):
-            self._leave_out()
-            return
+        if is_limited:
+            if not self.has_room(caller.name):
+                self._leave_out()
+                return
+            self._lines[caller.name] += 1
         texts = {
-            "identity": caller.name,
-            "role": ",".join(caller.roles),
-            "serial": caller.identity.serial if caller.identity else "",
-            "peer": peer,
+            **_who(caller, peer),
             "rpc": action,
             "decision": decision,
             "outcome": outcome,
@@ -158,6 +163,19 @@ class AuditLog:
         }
         fields = {**_shortened(texts), "targets": _shortened(targets())}
         if not self._write("audit", fields, is_limited=is_limited):
+            self._leave_out()
+
+    def branch_ended(
+        self, caller: Caller, action: str, targets: Mapping[str, str], *, peer: str, outcome: str
+    ) -> None:
+        """Writes a line about a branch that somebody other than its monitor has closed."""
+        self._ends[caller.name] += 1
+        texts = {**_who(caller, peer), "rpc": action, "decision": "allowed", "outcome": outcome}
+        fields = {**_shortened(texts), "targets": _shortened(targets)}
+        has_room = self._ends[caller.name] <= ENDS_PER_CALLER_MAX
+        if has_room and self._file is None:
+            self._logger.info("branch_ended", **fields)
+        elif not (has_room and self._write("branch_ended", fields, is_limited=True)):
             self._leave_out()
 
     def tick(self) -> None:
@@ -169,6 +187,7 @@ class AuditLog:
         """Renews the limits, and says how many lines are missing."""
         self._began_s = time.monotonic()
         self._lines.clear()
+        self._ends.clear()
         if self._left_out and self._write("audit_lines_left_out", {"count": self._left_out}):
             self._left_out = 0
 
@@ -177,11 +196,9 @@ class AuditLog:
         if self._file is not None:
             self._file.close()
 
-    def _has_room(self, name: str) -> bool:
-        if self._lines[name] >= LINES_PER_CALLER_MAX or self._lines.total() >= LINES_MAX:
-            return False
-        self._lines[name] += 1
-        return True
+    def has_room(self, name: str) -> bool:
+        """Returns whether the limits allow another line of this caller."""
+        return self._lines[name] < LINES_PER_CALLER_MAX and self._lines.total() < LINES_MAX
 
     def _leave_out(self) -> None:
         self._left_out += 1
@@ -198,6 +215,15 @@ class AuditLog:
         else:
             self._logger.info(event, **fields)
         return True
+
+
+def _who(caller: Caller, peer: str) -> dict[str, str]:
+    return {
+        "identity": caller.name,
+        "role": ",".join(caller.roles),
+        "serial": caller.identity.serial if caller.identity else "",
+        "peer": peer,
+    }
 
 
 def _shortened(texts: Mapping[str, str]) -> dict[str, str]:

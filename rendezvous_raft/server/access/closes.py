@@ -1,6 +1,6 @@
 """Decides which closes a client or a monitor may send. An operator may send any.
 
-A close names a branch and a region, but no service, so the answer depends on the branch.
+A close names a branch and a region, but no service and no writer. The branch has those.
 `Node.close_branches` asks again when it has learned of a branch that it did not know.
 """
 
@@ -21,23 +21,32 @@ if TYPE_CHECKING:
 class CloseRights:
     """The `CloseGuard` of one caller."""
 
-    __slots__ = ("_is_client", "_prefixes", "_regions", "_services")
+    __slots__ = ("_is_client", "_name", "_prefixes", "_regions", "_services")
 
     def __init__(self, caller: Caller) -> None:
         self._is_client = ClientRole.CLIENT in caller.roles
+        self._name = caller.signature
         self._services, self._regions = caller.services, caller.regions
         self._prefixes = frozenset(map(prefix_of, caller.services))
 
     def allows(self, close: Close, branch: Branch | None) -> bool | None:
         """See `CloseGuard`."""
         if close.all_regions:
-            return self._is_client or self._allows_for_doctor(close, branch)
+            return self._allows_withdrawal(close, branch)
         is_in_region = not close.region or close.region in self._regions
         if branch is None:
             return None if self._is_client or is_in_region else False
         if is_in_region and branch.service in self._services:
             return True
         return self._is_client and not branch.monitored
+
+    def _allows_withdrawal(self, close: Close, branch: Branch | None) -> bool | None:
+        """A withdrawal releases the readers, so only the writer knows whether it is safe."""
+        if not self._is_client:
+            return self._allows_for_doctor(close, branch)
+        if branch is None:
+            return None
+        return not branch.monitored or branch.writer in {"", self._name}
 
     def _allows_for_doctor(self, close: Close, branch: Branch | None) -> bool | None:
         if not close.branch_id.startswith(DOCTOR_PREFIX):
@@ -59,6 +68,8 @@ class CloseRights:
 
 def needed_for(close: Close, branch: Branch | None) -> str:
     """Returns the roles that may send a close."""
+    if close.all_regions and branch and branch.monitored and branch.writer:
+        return f"operator to withdraw a branch that {branch.writer:.80} has registered"
     if close.all_regions:
         return "client or operator to close a branch in all regions"
     service = branch.service if branch else "the service of the branch"

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.core.results import BranchesClosed, CloseOutcome
@@ -38,6 +39,8 @@ class Permit:
         self.peer = peer
         self.action = action
         self._has_rate = Quota.RATE in access.quotas.limits
+        self.stored_name = "" if access.mode == "off" else caller.signature
+        """The name that the cluster stores with the caller's branches and closes."""
         access.check_validity(self.caller, action=action, peer=self.peer)
 
     def admit(self, rule: Rule, action: str, request: Any) -> None:
@@ -141,8 +144,21 @@ class Permit:
     ) -> tuple[BranchesClosed, Revision, dict[int, RendezvousError]]:
         """Closes what the caller may close. Also returns the refusals, by their index."""
         rights, enforces = self._rights, self.access.enforces
-        guarded = replace(closing, guard=rights) if enforces and rights else closing
-        result, at = await node.close_branches(guarded, deadline_s=deadline_s)
+        is_routine = all(self._is_of_monitor(one, node) for one in closing.closes)
+        guarded = replace(
+            closing,
+            guard=rights if enforces else None,
+            caller="" if is_routine else self.stored_name,
+        )
+        try:
+            result, at = await node.close_branches(guarded, deadline_s=deadline_s)
+        except (RendezvousError, asyncio.CancelledError) as error:
+            if not (is_routine or getattr(error, "definite", False)):
+                self._audit_ends(node, closing.closes, "unknown")
+            raise
+        if not (is_routine or self._gets_own_line(closing.closes, node)):
+            closed = (outcome is CloseOutcome.CLOSED for outcome in result.outcomes)
+            self._audit_ends(node, compress(closing.closes, closed), "ok")
         refusals: dict[int, RendezvousError] = {}
         if rights is None or (enforces and _REFUSED not in result.outcomes):
             return result, at, refusals
@@ -160,6 +176,41 @@ class Permit:
                 if refusal is not None:
                     refusals[index] = refusal
         return result, at, refusals
+
+    def _is_of_monitor(self, close: Close, node: Node) -> bool:
+        """Returns whether the caller sends this close as the monitor of its branch."""
+        caller = self.caller
+        if close.all_regions or not caller.services:
+            return False
+        branch = node.branch(close.branch_id)
+        is_own_service = branch is None or branch.service in caller.services
+        return is_own_service and (not close.region or close.region in caller.regions)
+
+    def _gets_own_line(self, closes: Sequence[Close], node: Node) -> bool:
+        """Returns whether the line of the call says all: it is an operator's, or `would_refuse`."""
+        audit, rights = self.access.audit, self._rights
+        if len(closes) != 1 or audit is None or not audit.has_room(self.caller.name):
+            return False
+        if rights is None:
+            return ClientRole.OPERATOR in self.caller.roles
+        return rights.allows(closes[0], node.branch(closes[0].branch_id)) is False
+
+    def _audit_ends(self, node: Node, closes: Iterable[Close], outcome: str) -> None:
+        """Records each branch that the caller has ended in place of a monitor or its writer."""
+        audit = self.access.audit
+        if audit is None:
+            return
+        for close in closes:
+            branch, targets = node.branch(close.branch_id), _targets_of_close(close)
+            if branch is not None:
+                if not branch.monitored and branch.writer in {"", self.stored_name}:
+                    continue  # the usual end of a branch that no monitor watches
+                targets |= {"request_id": branch.request_id, "service": branch.service}
+                targets["writer"] = branch.writer
+            if not self._is_of_monitor(close, node):
+                audit.branch_ended(
+                    self.caller, self.action, targets, peer=self.peer, outcome=outcome
+                )
 
 
 _REFUSED = CloseOutcome.REGION_NOT_OF_BRANCH

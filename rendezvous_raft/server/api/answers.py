@@ -293,6 +293,8 @@ def _branch(branch: calls.BranchDescription) -> types_pb2.BranchDescription:
         registered_at=_timestamp(branch.registered_at_ms),
         status=_STATUSES[branch.status],
         verdict=_VERDICTS[branch.verdict],
+        writer=branch.writer,
+        ended_by=branch.ended_by,
     )
 
 

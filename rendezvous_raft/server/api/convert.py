@@ -131,7 +131,12 @@ def request_id(text: str, ids: CallIds) -> RequestId:
 
 
 def branch_registration(
-    request: pb.RegisterBranchRequest, ids: CallIds, limits: NodeLimits, *, may_delay: bool = False
+    request: pb.RegisterBranchRequest,
+    ids: CallIds,
+    limits: NodeLimits,
+    *,
+    may_delay: bool = False,
+    caller: str = "",
 ) -> BranchRegistration:
     """Converts the registration of one branch (W2)."""
     if not request.HasField("branch"):
@@ -141,6 +146,7 @@ def branch_registration(
         (_new_branch(request.branch, "branch", index=0, ids=ids),),
         _await_in_write_s(request, limits),
         may_delay,
+        caller,
     )
 
 
@@ -150,6 +156,7 @@ def branches_registration(
     limits: NodeLimits,
     *,
     may_delay: bool = False,
+    caller: str = "",
 ) -> BranchRegistration:
     """Converts the registration of several branches (W3). One invalid branch refuses them all."""
     check_count(len(request.branches), "branches", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
@@ -169,6 +176,7 @@ def branches_registration(
         branches,
         _await_in_write_s(request, limits),
         may_delay,
+        caller,
     )
 
 

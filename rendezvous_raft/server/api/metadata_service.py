@@ -316,6 +316,7 @@ class MetadataService:
                         await call.write(self._identified(answers.subscription_events(events)))
                 else:
                     for event in batch:
+                        await self._node.turn_for_message()
                         await call.write(self._identified(answers.single_subscription_event(event)))
         finally:
             await batches.aclose()

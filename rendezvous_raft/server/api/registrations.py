@@ -47,13 +47,21 @@ class Registrations:
     def read_one(self, request: pb.RegisterBranchRequest, call: Call) -> BranchRegistration:
         """Validates the registration of one branch (W2)."""
         return convert.branch_registration(
-            request, call.ids("RegisterBranch"), self._node.limits, may_delay=call.may_delay
+            request,
+            call.ids("RegisterBranch"),
+            self._node.limits,
+            may_delay=call.may_delay,
+            caller=call.writer,
         )
 
     def read_several(self, request: pb.RegisterBranchesRequest, call: Call) -> BranchRegistration:
         """Validates the registration of several branches (W3)."""
         return convert.branches_registration(
-            request, call.ids("RegisterBranches"), self._node.limits, may_delay=call.may_delay
+            request,
+            call.ids("RegisterBranches"),
+            self._node.limits,
+            may_delay=call.may_delay,
+            caller=call.writer,
         )
 
     def answer_one(

@@ -137,7 +137,7 @@ class MainService:
         self, rid: RequestId, branches: tuple[NewBranch, ...], call: Call, place: str
     ) -> BranchesRegistered:
         registration = NumberedRegistration(
-            rid, self._prefix, branches, bids.command_id_of(call, place)
+            rid, self._prefix, branches, bids.command_id_of(call, place), call.writer
         )
         await self._await_parent(branches[0].parent_branch_id, call)
         try:
@@ -291,6 +291,7 @@ class MainService:
             async for batch in batches:
                 for event in batch:
                     if isinstance(event, BranchIsOpen):
+                        await self._node.turn_for_message()
                         bid = bid_of(event.branch_id, event.request_id)
                         await call.write(pb.SubscribeResponse(bid=bid, tag=event.tag))
         finally:

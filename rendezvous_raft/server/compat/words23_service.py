@@ -188,6 +188,7 @@ class Words23Service:
             self._prefix,
             tuple(branches),
             bids.command_id_of(call, place),
+            call.writer,
         )
         with refusals.unknown_request_is_invalid():
             result, at = await self._node.register_numbered(
@@ -342,6 +343,7 @@ class Words23Service:
             async for batch in batches:
                 for event in batch:
                     if isinstance(event, BranchIsOpen):
+                        await self._node.turn_for_message()
                         bid = bid_of(event.branch_id, event.request_id)
                         await call.write(pb.SubscribeBranchesResponse(bid=bid))
         finally:

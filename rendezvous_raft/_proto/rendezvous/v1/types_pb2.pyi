@@ -362,6 +362,8 @@ class BranchDescription(_message.Message):
     REGISTERED_AT_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
+    WRITER_FIELD_NUMBER: _builtins.int
+    ENDED_BY_FIELD_NUMBER: _builtins.int
     branch_id: _builtins.str
     """Id of the branch."""
     service: _builtins.str
@@ -382,6 +384,8 @@ class BranchDescription(_message.Message):
     """OPEN while the branch is open in any region."""
     verdict: Global___Verdict.ValueType
     """Whether the branch blocks a wait with the scope of the query; UNSPECIFIED without a scope."""
+    writer: _builtins.str
+    """Name in the certificate of the caller that registered the branch; empty: not recorded."""
     @_builtins.property
     def regions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegionStatus]:
         """Status in each region."""
@@ -389,6 +393,10 @@ class BranchDescription(_message.Message):
     @_builtins.property
     def registered_at(self) -> _timestamp_pb2.Timestamp:
         """When the branch was registered, by the clock of the node that received the registration."""
+
+    @_builtins.property
+    def ended_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the callers that have closed the branch in some region, apart from its monitors."""
 
     def __init__(
         self,
@@ -405,10 +413,12 @@ class BranchDescription(_message.Message):
         registered_at: _timestamp_pb2.Timestamp | None = ...,
         status: Global___Status.ValueType = ...,
         verdict: Global___Verdict.ValueType = ...,
+        writer: _builtins.str = ...,
+        ended_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registered_at", b"registered_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "kind", b"kind", "locator", b"locator", "monitored", b"monitored", "parent_branch_id", b"parent_branch_id", "regions", b"regions", "registered_at", b"registered_at", "service", b"service", "status", b"status", "tag", b"tag", "verdict", b"verdict", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "ended_by", b"ended_by", "kind", b"kind", "locator", b"locator", "monitored", b"monitored", "parent_branch_id", b"parent_branch_id", "regions", b"regions", "registered_at", b"registered_at", "service", b"service", "status", b"status", "tag", b"tag", "verdict", b"verdict", "writer", b"writer", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
