@@ -21,8 +21,6 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.errors import InternalError
-from rendezvous_raft.tls.expiry import CertificateExpiry
-from rendezvous_raft.tls.protection import Protection, SecurityStatus
 from rendezvous_raft.types import (
     BranchKind,
     Role,
@@ -323,6 +321,9 @@ def cluster(answer: admin.GetClusterStatusResponse) -> results.ClusterDescriptio
 
 
 def _security(security: admin.Security) -> SecurityStatus:
+    from rendezvous_raft.tls.expiry import CertificateExpiry  # noqa: PLC0415 - only for operators
+    from rendezvous_raft.tls.protection import Protection, SecurityStatus  # noqa: PLC0415
+
     protection = Protection(
         cluster_id=security.cluster_id,
         grpc_tls=security.grpc_tls,

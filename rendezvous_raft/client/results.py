@@ -13,10 +13,13 @@ import datetime as dt
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.tls.protection import SecurityStatus
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, Verdict, WaitOutcome
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 
 @dataclass(frozen=True, slots=True)

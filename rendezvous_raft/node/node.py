@@ -182,11 +182,16 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             early=early,
         )
         self.overview = Overview(replicator, clock, waits, self._subscriptions, self._descriptions)
-        self._housekeeping = Housekeeping(
-            replicator=replicator,
-            limits=limits,
-            clock=clock,
-            ids=ids,
+        self._housekeeping = self._new_housekeeping(has_roles=has_roles)
+        self._housekeeping_task: asyncio.Task[None] | None = None
+        replicator.set_listener(self._on_applied, self._on_state_replaced)
+
+    def _new_housekeeping(self, *, has_roles: bool) -> Housekeeping:
+        return Housekeeping(
+            replicator=self.replicator,
+            limits=self.limits,
+            clock=self.clock,
+            ids=self.ids,
             waits=self._waits,
             leases=self._leases,
             groups=self._groups,
@@ -194,8 +199,6 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             set_stalled=self._set_stalled,
             has_roles=has_roles,
         )
-        self._housekeeping_task: asyncio.Task[None] | None = None
-        replicator.set_listener(self._on_applied, self._on_state_replaced)
 
     # Start and shutdown
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import AsyncExitStack
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import aiohttp
 import grpc
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
@@ -84,6 +86,25 @@ class Secured:
         """Adds an operator."""
         spec = CertificateSpec("client", name, role=ClientRole.OPERATOR)
         (self.issued[name],) = (authority or self.authority).issue([spec], valid_for=valid_for)
+
+    def set_validity(self, file, *, ends_in, begins_in=-DAY):
+        """Signs a certificate again with other times."""
+        key_file = self.authority.directory / "ca-key.pem"
+        key = serialization.load_pem_private_key(key_file.read_bytes(), None)
+        old, now = x509.load_pem_x509_certificate(file.read_bytes()), datetime.now(UTC)
+        builder = x509.CertificateBuilder(
+            old.issuer,
+            old.subject,
+            old.public_key(),
+            old.serial_number,
+            extensions=[*old.extensions],
+        )
+        new = builder.not_valid_before(now + begins_in).not_valid_after(now + ends_in)
+        temporary = file.with_suffix(".new")
+        temporary.write_bytes(
+            new.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+        )
+        temporary.replace(file)
 
     async def revoke(self, name):
         self.authority.revoke([self.authority.serial_of(self.issued[name].certificate)])

@@ -25,7 +25,7 @@ from rendezvous_raft.shard_map import request_id_in
 REQUEST = pb.RegisterRequestRequest(request_id="r")
 
 
-async def start_gateway(secured, certificate="gateway"):
+async def start_gateway(secured, certificate="gateway", **settings):
     config = GatewayConfig(
         endpoints=(secured.server.grpc_address,),
         grpc_address="127.0.0.1:0",
@@ -33,6 +33,7 @@ async def start_gateway(secured, certificate="gateway"):
         grpc_tls_cert=secured.issued[certificate].certificate,
         grpc_tls_key=secured.issued[certificate].key,
         grpc_tls_client_ca=secured.authority.file,
+        **settings,
     )
     gateway = Gateway(config)
     await gateway.start()

@@ -321,3 +321,13 @@ async def test_the_functions_of_the_original_benchmark(
     assert (answer.prevented_inconsistency, answer.timed_out) == (True, False)
     after = await main.call("Wait", timeout=300, **reader)
     assert (after.prevented_inconsistency, after.timed_out) == (False, False)
+
+
+async def test_a_wait_that_a_mutual_wait_releases_has_prevented_an_inconsistency(main, server):
+    # semantics: R2
+    for zone in "ab":
+        await a_branch(main, "eu", rid="r", acsl=zone)
+    first = await blocked(server, main.call("Wait", rid="r", acsl="a"))
+    await main.call("Wait", rid="r", acsl="b")
+    answer = await first
+    assert (answer.prevented_inconsistency, answer.timed_out) == (True, False)

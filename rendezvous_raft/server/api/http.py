@@ -26,6 +26,7 @@ from rendezvous_raft.listening import close_server
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness
 from rendezvous_raft.observability.metrics import CONTENT_TYPE
 from rendezvous_raft.server import descriptors
+from rendezvous_raft.server.access.callers import QUIET_REVIEWS
 from rendezvous_raft.server.access.roles import Permission
 from rendezvous_raft.server.api.convert import page_position
 from rendezvous_raft.server.api.fields import check_id
@@ -155,6 +156,8 @@ class HttpServer:
         self._access = access
         self._credentials = credentials
         self._tls: TlsListener | None = None
+        self._revoked: dict[object, int] = {}
+        """For how many reviews each connection has had a revoked certificate."""
         self._cluster = SharedAnswer(partial(self._console_data, with_requests=False))
         self._overview = SharedAnswer(partial(self._console_data, with_requests=True))
         self._request_turns = Turns()
@@ -181,14 +184,17 @@ class HttpServer:
         return server()
 
     def end_revoked_connections(self) -> None:
-        """Closes the connections of revoked certificates."""
+        """Closes the connections of revoked certificates, unless a call gets its 403 first."""
+        before, self._revoked = self._revoked, {}
         server = self._runner.server if self._runner else None
         for connection in server.connections if server and self._access.revoked else ():
             transport = connection.transport
             tls = transport.get_extra_info("ssl_object") if transport else None
             certificate = tls.getpeercert(binary_form=True) if tls else None
             if certificate and self._access.is_revoked(self._access.caller(certificate)):
-                connection.force_close()
+                self._revoked[connection] = before.get(connection, 0) + 1
+                if self._revoked[connection] > QUIET_REVIEWS:
+                    connection.force_close()
 
     async def close(self) -> None:
         """Stops serving. Waits up to a second for requests in progress."""
