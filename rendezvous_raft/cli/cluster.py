@@ -605,6 +605,9 @@ async def _refuse_weaker(session: Session, spec: MemberSpec) -> None:
     if any(member.name == spec.name for status in known for member in status.members):
         return
     members = [status.security.protection for status in known if status.security]
+    if new.status is None and new.refusal is None and any(one.grpc_tls for one in members):
+        plain = Session(endpoints=spec.grpc_address)
+        (new,) = await ask_members(plain, only_first=True, timeout_s=POLL_INTERVAL_S * 2)
     if new.refusal is not None:
         raise _weaker(session, f"{spec.name} does not accept this cluster's operator: {new.reason}")
     security = new.status.security if new.status and new.name == spec.name else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -30,6 +30,9 @@ from rendezvous_raft.types import (
     WaitOutcome,
     identity_text,
 )
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 _APPLY_LAG_MAX = 10_000
 """Committed entries that a healthy node of release 294f089 may still have to apply."""

@@ -512,12 +512,12 @@ def _links_of(
     from rendezvous_raft.replication.raft.links.tcp import TcpLinks  # noqa: PLC0415
     from rendezvous_raft.replication.raft.links.tls import LinkTls  # noqa: PLC0415
 
+    tls, access = None, security.access
+    if credentials is not None:
+        tls = LinkTls(credentials, cluster_id=config.cluster_id, revoked=lambda: access.revoked)
     return partial(
         TcpLinks,
-        tls=credentials
-        and LinkTls(
-            credentials, cluster_id=config.cluster_id, revoked=lambda: security.access.revoked
-        ),
+        tls=tls,
         protection=security.protection,
         silence_s=config.timers.to_timers().election_min_s,
         observer=LinkReports(metrics.security, logger_of(config)),

@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 from secured import DAY, until
+from structlog.testing import capture_logs
 
 from rendezvous_raft import AsyncClient, InvalidArgument, PermissionDenied
 from rendezvous_raft.cli.app import app
@@ -83,7 +84,8 @@ class Nodes:
         own, first = self.secured.issued["operator"], next(iter(self.members.values()))
         files = ("--tls-ca", self.secured.authority.file, "--tls-cert", own.certificate)
         line = (*words, *files, "--tls-key", own.key, "--endpoints", first["grpc_address"])
-        return await asyncio.to_thread(CliRunner().invoke, app, [*map(str, line)])
+        with capture_logs():  # the nodes would write into the output
+            return await asyncio.to_thread(CliRunner().invoke, app, [*map(str, line)])
 
     async def add(self, name):
         flags = [f"--{key.replace('_', '-')}={text}" for key, text in self.members[name].items()]
@@ -115,6 +117,10 @@ async def test_a_weaker_member_is_refused_whenever_it_starts(secured):
     nodes = Nodes(secured, "n1", "n2")
     await nodes.start("n1", ["n1"])
     await nodes.ready("n1")
+    no_tls = dict.fromkeys(("grpc_tls_cert", "grpc_tls_key", "grpc_tls_client_ca", "authorization"))
+    plain = await nodes.start("n2", ["n1", "n2"], join=True, **no_tls)
+    assert "grpc_tls_cert is not set" in " ".join((await nodes.add("n2")).output.split())
+    await plain.close(drain_timeout_s=0)
     weak = await nodes.start("n2", ["n1", "n2"], join=True, authorization="audit")
     refused = await nodes.add("n2")
     assert (refused.exit_code, "authorization is audit" in refused.output) == (1, True)

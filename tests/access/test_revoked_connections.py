@@ -53,7 +53,7 @@ async def test_idle_http_connections_end(secured):
         context = ssl.create_default_context(cafile=secured.authority.file)
         context.load_cert_chain(secured.issued[name].certificate, secured.issued[name].key)
         reader, writer = await asyncio.open_connection(host, port, ssl=context)
-        secured._stack.callback(writer.transport.abort)
+        secured._stack.callback(writer.close)
         return reader, writer
 
     async def ask(reader, writer):

@@ -325,9 +325,10 @@ async def test_the_functions_of_the_original_benchmark(
 
 async def test_a_wait_that_a_mutual_wait_releases_has_prevented_an_inconsistency(main, server):
     # semantics: R2
-    for zone in "ab":
-        await a_branch(main, "eu", rid="r", acsl=zone)
+    of_first, _ = [await a_branch(main, "eu", rid="r", acsl=zone) for zone in "ab"]
     first = await blocked(server, main.call("Wait", rid="r", acsl="a"))
-    await main.call("Wait", rid="r", acsl="b")
+    second = asyncio.create_task(main.call("Wait", rid="r", acsl="b"))
     answer = await first
+    await main.call("CloseBranch", bid=of_first.bid, region="eu")
+    await second
     assert (answer.prevented_inconsistency, answer.timed_out) == (True, False)

@@ -416,7 +416,7 @@ def cluster_status(
         failed_checks=readiness.failed,
         preferred_leader_regions=status.preferred_leader_regions,
         preferred_leader_notes=status.preferred_leader_notes,
-        security=security and _security(security),
+        security=_security(security) if security else None,
     )
 
 

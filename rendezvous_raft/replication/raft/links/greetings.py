@@ -197,8 +197,9 @@ def _read_protection(cluster_id: str, fields: object) -> Protection | None:
             [*roles],
             *_,  # of later versions
         ] if all(isinstance(role, str) for role in roles):
+            names = tuple(map(str, roles))
             return Protection(
-                cluster_id, grpc, raft, http, authorization, has_list, count, digest, tuple(roles)
+                cluster_id, grpc, raft, http, authorization, has_list, count, digest, names
             )
     raise FrameError(f"the greeting contains {fields!r:.100} for 'protection'")
 
