@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -21,8 +21,6 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.errors import InternalError
-from rendezvous_raft.tls.expiry import CertificateExpiry
-from rendezvous_raft.tls.protection import Protection, SecurityStatus
 from rendezvous_raft.types import (
     BranchKind,
     Role,
@@ -32,6 +30,9 @@ from rendezvous_raft.types import (
     WaitOutcome,
     identity_text,
 )
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 _APPLY_LAG_MAX = 10_000
 """Committed entries that a healthy node of release 294f089 may still have to apply."""
@@ -323,6 +324,9 @@ def cluster(answer: admin.GetClusterStatusResponse) -> results.ClusterDescriptio
 
 
 def _security(security: admin.Security) -> SecurityStatus:
+    from rendezvous_raft.tls.expiry import CertificateExpiry  # noqa: PLC0415 - only for operators
+    from rendezvous_raft.tls.protection import Protection, SecurityStatus  # noqa: PLC0415
+
     protection = Protection(
         cluster_id=security.cluster_id,
         grpc_tls=security.grpc_tls,
@@ -414,6 +418,8 @@ def _branch(branch: types.BranchDescription) -> results.BranchDescription:
         registered_at=time_of(branch.registered_at),
         status=status_of(branch.status),
         verdict=_VERDICTS.get(branch.verdict),
+        writer=branch.writer,
+        ended_by=tuple(branch.ended_by),
     )
 
 

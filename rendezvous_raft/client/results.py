@@ -13,10 +13,13 @@ import datetime as dt
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.tls.protection import SecurityStatus
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, Verdict, WaitOutcome
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +230,10 @@ class BranchDescription:
     verdict: Verdict | None = None
     """Whether the branch blocks a wait with the given scope, and if not, why. None: the call had no
     scope, or the node is newer than this client and gave a reason that it does not know."""
+    writer: str = ""
+    """Name of the client that registered it. Empty: the cluster has not recorded that."""
+    ended_by: tuple[str, ...] = ()
+    """Names of those who have closed it in some region, apart from its monitors."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -169,7 +169,12 @@ async def build_server(config: NodeConfig) -> Server:
     """
 
     def make(parts: MemberParts) -> Node:
-        return Node(**parts.common, observer=parts.metrics.node, early_release=config.early_release)
+        return Node(
+            **parts.common,
+            observer=parts.metrics.node,
+            early_release=config.early_release,
+            has_roles=parts.access.mode != "off",
+        )
 
     return await build_member(config, STORE, make)
 
@@ -224,6 +229,8 @@ async def build_member(
             )
         )
         store = member if isinstance(member, Node) else None
+        if store is not None:
+            security.records_writers = lambda: store.stores_callers
         server = _assemble(
             config,
             member,
@@ -513,12 +520,12 @@ def _links_of(
     from rendezvous_raft.replication.raft.links.tcp import TcpLinks  # noqa: PLC0415
     from rendezvous_raft.replication.raft.links.tls import LinkTls  # noqa: PLC0415
 
+    tls, access = None, security.access
+    if credentials is not None:
+        tls = LinkTls(credentials, cluster_id=config.cluster_id, revoked=lambda: access.revoked)
     return partial(
         TcpLinks,
-        tls=credentials
-        and LinkTls(
-            credentials, cluster_id=config.cluster_id, revoked=lambda: security.access.revoked
-        ),
+        tls=tls,
         protection=security.protection,
         silence_s=config.timers.to_timers().election_min_s,
         observer=LinkReports(metrics.security, logger_of(config)),

@@ -293,6 +293,8 @@ def _branch(branch: calls.BranchDescription) -> types_pb2.BranchDescription:
         registered_at=_timestamp(branch.registered_at_ms),
         status=_STATUSES[branch.status],
         verdict=_VERDICTS[branch.verdict],
+        writer=branch.writer,
+        ended_by=branch.ended_by,
     )
 
 
@@ -414,7 +416,7 @@ def cluster_status(
         failed_checks=readiness.failed,
         preferred_leader_regions=status.preferred_leader_regions,
         preferred_leader_notes=status.preferred_leader_notes,
-        security=security and _security(security),
+        security=_security(security) if security else None,
     )
 
 
