@@ -106,6 +106,7 @@ def succeed(config: Path, *arguments: str) -> str:
 
 def test_a_gateway_reports_to_its_group_when_it_is_ready(aws: SimulatedAws, config: Path) -> None:
     text = config.read_text("utf-8").replace('watches = "watches.toml"', "gateways = { min = 1 }")
+    text = text.replace('"trial"', '"gateways"')  # moto keeps what a failed test has left
     config.write_text(text[: text.index('[[regions]]\nname = "us"')], "utf-8")
     succeed(config, "up", "--yes")
     while not aws.ready_gateways:
