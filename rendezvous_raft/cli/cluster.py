@@ -597,21 +597,21 @@ async def _refuse_weaker(session: Session, spec: MemberSpec) -> None:
 
     The members check the node again when it connects, because it may start later.
     """
-    own = replace(session, endpoints=spec.grpc_address)
-    answers, (new,) = await asyncio.gather(
-        ask_as_allowed(session), ask_members(own, only_first=True)
-    )
+    (new,) = await ask_members(replace(session, endpoints=spec.grpc_address), only_first=True)
+    if new.status is None and new.refusal is None and session.tls.tls_ca:
+        plain = Session(endpoints=spec.grpc_address)  # a node without TLS answers only this way
+        (new,) = await ask_members(plain, only_first=True, timeout_s=ASK_TIMEOUT_S / 2)
+    security = new.status.security if new.status and new.name == spec.name else None
+    if security is None and new.refusal is None:
+        return
+    answers = await ask_as_allowed(session)
     known = [answer.status for answer in answers if answer.status and answer.name != spec.name]
     if any(member.name == spec.name for status in known for member in status.members):
         return
-    members = [status.security.protection for status in known if status.security]
-    if new.status is None and new.refusal is None and any(one.grpc_tls for one in members):
-        plain = Session(endpoints=spec.grpc_address)
-        (new,) = await ask_members(plain, only_first=True, timeout_s=POLL_INTERVAL_S * 2)
-    if new.refusal is not None:
+    if security is None:
         raise _weaker(session, f"{spec.name} does not accept this cluster's operator: {new.reason}")
-    security = new.status.security if new.status and new.name == spec.name else None
-    if security and (refusal := refusal_of(spec.name, security.protection, members)):
+    members = [status.security.protection for status in known if status.security]
+    if refusal := refusal_of(spec.name, security.protection, members):
         raise _weaker(session, refusal)
 
 

@@ -179,7 +179,7 @@ class Link:
             await asyncio.gather(serving, return_exceptions=True)
 
     async def cluster_status(self, timeout):
-        return self.cluster.node.status()
+        return SimpleNamespace(members=self.cluster.node.status().members, security=None)
 
     async def list_services(self, timeout):
         names = await self.cluster.node.list_names(freshness=Freshness(), deadline_s=float("inf"))

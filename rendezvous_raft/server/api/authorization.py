@@ -189,6 +189,11 @@ def _permit_of(call: Call) -> Permit:
     return call.permit
 
 
+def writer_of(call: Call) -> str:
+    """Returns the name to store with the branches that a call registers. Empty without roles."""
+    return "" if call.permit is None else call.permit.stored_name
+
+
 async def close_as_permitted(
     node: Node, closing: BranchClosing, call: Call, deadline_s: float
 ) -> tuple[BranchesClosed, Revision, dict[int, RendezvousError]]:

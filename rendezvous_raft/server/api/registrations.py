@@ -13,6 +13,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core.past import split_branch_id
 from rendezvous_raft.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers, convert
+from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.rpcs import Call, Steps
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class Registrations:
             call.ids("RegisterBranch"),
             self._node.limits,
             may_delay=call.may_delay,
-            caller=call.writer,
+            caller=writer_of(call),
         )
 
     def read_several(self, request: pb.RegisterBranchesRequest, call: Call) -> BranchRegistration:
@@ -61,7 +62,7 @@ class Registrations:
             call.ids("RegisterBranches"),
             self._node.limits,
             may_delay=call.may_delay,
-            caller=call.writer,
+            caller=writer_of(call),
         )
 
     def answer_one(

@@ -258,11 +258,6 @@ class Call:
         """
         return Call(self.context, deadline_s, self.id_source, sequence, self.permit)
 
-    @property
-    def writer(self) -> str:
-        """The name to store with the branches that this call registers. Empty without roles."""
-        return "" if self.permit is None else self.permit.stored_name
-
     def ids(self, method: str) -> CallIds:
         """Returns the source of the ids that the client left empty in a call of this method."""
         place = method if self._sequence is None else f"{method} {self._sequence}"

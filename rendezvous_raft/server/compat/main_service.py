@@ -24,6 +24,7 @@ from rendezvous_raft.node.calls import (
     SubscriptionKey,
     WaitQuery,
 )
+from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.fields import check_count, check_name, check_names
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc
 from rendezvous_raft.server.compat import bids, refusals
@@ -137,7 +138,7 @@ class MainService:
         self, rid: RequestId, branches: tuple[NewBranch, ...], call: Call, place: str
     ) -> BranchesRegistered:
         registration = NumberedRegistration(
-            rid, self._prefix, branches, bids.command_id_of(call, place), call.writer
+            rid, self._prefix, branches, bids.command_id_of(call, place), writer_of(call)
         )
         await self._await_parent(branches[0].parent_branch_id, call)
         try:

@@ -26,6 +26,7 @@ from rendezvous_raft.node.calls import (
     SubscriptionKey,
     WaitQuery,
 )
+from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.fields import check_count, check_name, check_names
 from rendezvous_raft.server.api.rpcs import MALFORMED, WAIT_MARGIN_S, Rpc
 from rendezvous_raft.server.compat import bids, refusals
@@ -188,7 +189,7 @@ class Words23Service:
             self._prefix,
             tuple(branches),
             bids.command_id_of(call, place),
-            call.writer,
+            writer_of(call),
         )
         with refusals.unknown_request_is_invalid():
             result, at = await self._node.register_numbered(
