@@ -214,11 +214,12 @@ def routes() -> Items:
 def metrics() -> Items:
     """Lists the metrics of nodes, monitors and applications."""
     registry = _module("server.build").Metrics.create(names_max=1).registry
-    _module("monitor.metrics").MonitorMetrics(registry)
+    of_monitor = type(registry)()  # a monitor has some of the metrics that a node has
+    _module("monitor.metrics").MonitorMetrics(of_monitor)
     if _has("propagation"):
         _module("propagation.calls").dropped_contexts()
     # A metric without samples shows its labels only in private attributes.
-    own = registry._registry._collector_to_names  # noqa: SLF001
+    own = [*of_monitor._registry._collector_to_names, *registry._registry._collector_to_names]  # noqa: SLF001
     for collector in (*own, *REGISTRY._collector_to_names):  # noqa: SLF001
         labels = [f"has label {label}" for label in getattr(collector, "_labelnames", ())]
         for family in collector.collect():
