@@ -219,7 +219,8 @@ def metrics() -> Items:
     if _has("propagation"):
         _module("propagation.calls").dropped_contexts()
     # A metric without samples shows its labels only in private attributes.
-    own = [*of_monitor._registry._collector_to_names, *registry._registry._collector_to_names]  # noqa: SLF001
+    inner = (of_monitor._registry, registry._registry)  # noqa: SLF001
+    own = [collector for one in inner for collector in one._collector_to_names]  # noqa: SLF001
     for collector in (*own, *REGISTRY._collector_to_names):  # noqa: SLF001
         labels = [f"has label {label}" for label in getattr(collector, "_labelnames", ())]
         for family in collector.collect():
