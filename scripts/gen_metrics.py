@@ -90,7 +90,7 @@ def table(registry: CollectorRegistry) -> str:
 def page() -> str:
     """Returns the text of the page."""
     monitors = MetricsRegistry()
-    MonitorMetrics(monitors)
+    MonitorMetrics(monitors).watch_expiry(float)
     scalers = MetricsRegistry()
     ScalerMetrics(scalers, Ceilings(shard=1), target=1)
     replicas = MetricsRegistry()

@@ -81,15 +81,15 @@ class MonitorMetrics:
             "Closed branches that probes found and the change feeds did not report.",
             ("datastore", "service"),
         )
-        self._expiry = registry.gauge(
+        self._registry = registry
+
+    def watch_expiry(self, expires_at_s: Callable[[], float]) -> None:
+        """Adds the metric that nodes have too. Calls `expires_at_s` for each scrape."""
+        self._registry.gauge(
             "tls_certificate_expiry_timestamp_seconds",
             "Unix time at which the monitor's certificate, or its last authority, expires.",
             ("plane",),
-        )
-
-    def watch_expiry(self, expires_at_s: Callable[[], float]) -> None:
-        """Calls `expires_at_s` for each scrape. Nodes have the same metric, and one alert."""
-        self._expiry.labels("grpc").set_function(expires_at_s)
+        ).labels("grpc").set_function(expires_at_s)
 
     def observer(self, selection: Selection, datastore: str) -> EntryMetrics:
         """Returns the observer for one monitor."""

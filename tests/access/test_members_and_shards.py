@@ -113,6 +113,7 @@ def test_a_node_is_refused_if_it_is_weaker_than_every_member(change, setting):
     assert bool(refusal_of("n4", STRONG, [weak])) == (setting == "cluster_id")
 
 
+@pytest.mark.slow
 async def test_a_weaker_member_is_refused_whenever_it_starts(secured):
     nodes = Nodes(secured, "n1", "n2")
     await nodes.start("n1", ["n1"])
@@ -153,6 +154,7 @@ async def test_a_weaker_member_is_refused_whenever_it_starts(secured):
     assert (await nodes.command("check", "health", "--strict")).exit_code == 1
 
 
+@pytest.mark.slow
 async def test_a_revoked_member_is_cut_off_until_it_has_a_new_certificate(secured):
     names = ("n1", "n2", "n3")
     nodes = Nodes(secured, *names)
@@ -178,6 +180,7 @@ async def test_a_revoked_member_is_cut_off_until_it_has_a_new_certificate(secure
     await nodes.ready(*names)
 
 
+@pytest.mark.slow
 async def test_a_weaker_shard_is_refused_and_a_hand_over_keeps_the_writers(secured):
     nodes = Nodes(secured, "n1", "s1")
     home = await nodes.start("n1", ["n1"])

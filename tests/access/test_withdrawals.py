@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 from secured import DAY, until
@@ -15,13 +14,7 @@ from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,
     WRITERS_VERSION,
-    Close,
-    CloseBranches,
-    NewBranch,
-    RegisterBranches,
-    RegisterNumbered,
 )
-from rendezvous_raft.replication.codec import decode_command, encode_command
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
@@ -134,18 +127,3 @@ async def test_a_withdrawal_that_is_cut_short_is_in_the_audit_log(secured):
     await until(lambda: close.done() and not secured.node.statistics().proposals_in_flight)
     (line,) = await secured.audit_lines()
     assert (line["identity"], line["outcome"]) == ("client", "unknown")
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        RegisterBranches(b"c", "r", (NewBranch("b", "posts"),), 1),
-        RegisterNumbered(b"c", "r", "n1", (NewBranch("", "posts"),), 1),
-        CloseBranches(b"c", (Close("b", all_regions=True),), 1),
-    ],
-)
-def test_only_a_command_with_a_caller_needs_the_new_version(command):
-    named = replace(command, caller="shop-api")
-    for one, version in ((command, 1), (named, WRITERS_VERSION)):
-        assert encode_command(one)[1] == version
-        assert decode_command(encode_command(one)) == one

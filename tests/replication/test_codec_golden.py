@@ -123,7 +123,13 @@ COMMANDS_OF_4 = {
     "adopt": c.AdoptPart(ID, b'["s2",1,0,[["end",9,0,1]]]', 1_700_000_000_000),
     "activate": c.ActivateVersion(ID, 4),
 }
-ALL = {1: COMMANDS, 2: COMMANDS_OF_2, 3: COMMANDS_OF_3, 4: COMMANDS_OF_4}
+COMMANDS_OF_5 = {
+    "branches-by": c.RegisterBranches(ID, R1, (c.NewBranch("b1", "shop"),), 1_700_000, "api"),
+    "numbered-by": c.RegisterNumbered(ID, R1, "n1", (c.NewBranch("", "shop"),), 1_700_000, "api"),
+    "closes-by": c.CloseBranches(ID, (c.Close("b1", all_regions=True),), 1_700_000, "api"),
+    "activate": c.ActivateVersion(ID, 5),
+}
+ALL = {1: COMMANDS, 2: COMMANDS_OF_2, 3: COMMANDS_OF_3, 4: COMMANDS_OF_4, 5: COMMANDS_OF_5}
 CASES = [(version, name) for version, commands in ALL.items() for name in commands]
 
 
@@ -165,6 +171,8 @@ def test_an_entry_may_have_commands_of_several_versions() -> None:
     assert decode_entry(golden(3)["entry"]) == entry
     entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_4["seal"]))
     assert decode_entry(golden(4)["entry"]) == entry
+    entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_5["closes-by"]))
+    assert decode_entry(golden(5)["entry"]) == entry
 
 
 def test_what_version_1_knows_is_written_as_version_1() -> None:

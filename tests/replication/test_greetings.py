@@ -22,6 +22,7 @@ from rendezvous_raft.replication.raft.links.messages import (
     encode_frame,
 )
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch
+from rendezvous_raft.tls.protection import Protection
 
 NUMBER_MAX = 2**64 - 1
 GREETING = Greeting(
@@ -40,6 +41,7 @@ GREETING = Greeting(
     answering=True,
     command_version=14,
     state_bytes_max=15,
+    protection=Protection("rendezvous", True, False, True, "audit", True, 16, "ab", ("client",)),
 )
 """Every field differs from its default."""
 OF_OLDER_VERSION: dict[str, Any] = {
@@ -72,7 +74,7 @@ def read(message: dict[str, Any], *, kind: str = "hello") -> Greeting:
 def test_a_greeting_arrives_as_it_was_sent(kind: str) -> None:
     default = Greeting("b", "b:1")
     for field in fields(Greeting):
-        if field.name not in ("name", "address", "knows_identities"):
+        if field.name not in ("name", "address", "knows_identities", "weakness"):
             assert getattr(GREETING, field.name) != getattr(default, field.name), field.name
     assert read(received(kind=kind), kind=kind) == GREETING
     assert read(received(default, kind=kind), kind=kind) == default
@@ -91,7 +93,7 @@ def test_a_field_with_another_type_or_range_is_refused(key: str) -> None:
                 read({**received(), key: value})
 
 
-@pytest.mark.parametrize("key", sorted({*received()} - {"commands", "identity"}))
+@pytest.mark.parametrize("key", sorted({*received()} - {"commands", "identity", "protection"}))
 def test_a_field_that_is_missing_is_refused(key: str) -> None:
     message = received()
     del message[key]

@@ -178,14 +178,14 @@ def decode_greeting(
     )
     if not knows_identities:
         return old
-    protection = _read_protection(cluster_id, message.get("protection"))
-    return replace(_with_newer_fields(old, message), protection=protection)
+    greeting = _with_newer_fields(old, message)
+    if "protection" not in message:
+        return greeting
+    return replace(greeting, protection=_read_protection(cluster_id, message["protection"]))
 
 
-def _read_protection(cluster_id: str, fields: object) -> Protection | None:
+def _read_protection(cluster_id: str, fields: object) -> Protection:
     match fields:
-        case None:
-            return None
         case [
             bool(grpc),
             bool(raft),
