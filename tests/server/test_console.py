@@ -14,7 +14,7 @@ from scripted_node import ScriptedNode
 
 from chaos.benches.virtual_time import advance, in_virtual_time, now_s
 from rendezvous_raft import errors
-from rendezvous_raft.server.console import pacing, views
+from rendezvous_raft.server.console import merging, pacing, views
 from rendezvous_raft.types import Role
 
 
@@ -59,6 +59,60 @@ def test_a_member_is_only_up_with_evidence(
     second = replace(second, **{"connected": True, "match_index": 0, **other})
     _, shown = views.members(replace(node.cluster_status, members=(own, second), **cluster))
     assert (shown["health"], shown["lag"]) == (health, lag)
+
+
+def view_of(name: str, *, lone: int = 0, lag_s: float | None = 0, **more: object) -> merging.Answer:
+    """Returns the answer of a follower that knows one monitor of a group, and `lone` others."""
+    place = {"service": "posts", "region": "eu", "lag_s": lag_s, "request_id": f"at-{name}"}
+    view = {
+        "name": name,
+        "leader": "n1",
+        "term": 1,
+        "revision": 1,
+        "lag": 0,
+        "now_ms": 0,
+        "not_ready": [],
+        "security": None,
+        "has_more_places": False,
+        "members": [],
+        "places": [{**place, "monitors": 1 + lone, "lone_monitors": lone}],
+        "waits": {"total": 0, "oldest": []},
+    }
+    return merging.Answer(name, "eu", name, view | more)
+
+
+def merged(*shards: list[merging.Answer], with_requests: bool = True) -> dict:
+    named = [merging.ShardAnswers(f"s{i}", "active", tuple(one)) for i, one in enumerate(shards)]
+    return merging.overview(named, with_requests=with_requests)
+
+
+def test_monitors_add_up_within_a_shard_and_the_worst_shard_counts() -> None:
+    home = [view_of("n1", lone=1), view_of("n2", lone=2, lag_s=99, not_ready=["behind"])]
+    (place,) = merged(home)["places"]
+    assert (place["monitors"], place["lag_s"]) == (4, 0)
+    (place,) = merged(home, [view_of("m1", lag_s=7)], [view_of("k1", lag_s=None)])["places"]
+    assert (place["monitors"], place["lag_s"], place["request_id"]) == (1, 7, "at-m1")
+    assert not place["is_lag_known"]
+    assert "at-" not in str(merged(home, with_requests=False))
+
+
+@pytest.mark.parametrize(
+    ("error", "by_raft", "health", "warnings"),
+    [
+        (errors.Unreachable("refused"), "unknown", "down", 0),
+        (errors.DeadlineExceeded("frozen"), "down", "down", 0),
+        (errors.Unreachable("expired certificate"), "up", "up", 1),
+        (errors.InternalError("an older version"), "up", "up", 0),
+        (errors.PermissionDenied("no member"), "unknown", "unknown", 0),
+    ],
+)
+def test_a_member_without_a_view_is_never_complete(error, by_raft, health, warnings) -> None:
+    leader = view_of("n1", members=[{"name": "n2", "health": by_raft}])
+    found = merged([leader, merging.Answer("n2", "eu", "n2", error=error)])
+    member = found["shards"][0]["members"][1]
+    assert (member["health"], len(member["warnings"])) == (health, warnings)
+    assert error.message in str(member)
+    assert found["waits"]["missing"] == ["n2"]
 
 
 @in_virtual_time

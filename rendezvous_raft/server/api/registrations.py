@@ -13,6 +13,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core.past import split_branch_id
 from rendezvous_raft.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers, convert
+from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.rpcs import Call, Steps
 
 if TYPE_CHECKING:
@@ -47,13 +48,21 @@ class Registrations:
     def read_one(self, request: pb.RegisterBranchRequest, call: Call) -> BranchRegistration:
         """Validates the registration of one branch (W2)."""
         return convert.branch_registration(
-            request, call.ids("RegisterBranch"), self._node.limits, may_delay=call.may_delay
+            request,
+            call.ids("RegisterBranch"),
+            self._node.limits,
+            may_delay=call.may_delay,
+            caller=writer_of(call),
         )
 
     def read_several(self, request: pb.RegisterBranchesRequest, call: Call) -> BranchRegistration:
         """Validates the registration of several branches (W3)."""
         return convert.branches_registration(
-            request, call.ids("RegisterBranches"), self._node.limits, may_delay=call.may_delay
+            request,
+            call.ids("RegisterBranches"),
+            self._node.limits,
+            may_delay=call.may_delay,
+            caller=writer_of(call),
         )
 
     def answer_one(

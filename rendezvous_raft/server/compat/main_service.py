@@ -24,6 +24,7 @@ from rendezvous_raft.node.calls import (
     SubscriptionKey,
     WaitQuery,
 )
+from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.fields import check_count, check_name, check_names
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc
 from rendezvous_raft.server.compat import bids, refusals
@@ -137,7 +138,7 @@ class MainService:
         self, rid: RequestId, branches: tuple[NewBranch, ...], call: Call, place: str
     ) -> BranchesRegistered:
         registration = NumberedRegistration(
-            rid, self._prefix, branches, bids.command_id_of(call, place)
+            rid, self._prefix, branches, bids.command_id_of(call, place), writer_of(call)
         )
         await self._await_parent(branches[0].parent_branch_id, call)
         try:
@@ -230,7 +231,7 @@ class MainService:
             query = WaitQuery(rid, scope, max(0.0, ends_s - now_s()), freshness=freshness)
             answer = await self._node.wait(query, deadline_s=call.deadline_s)
         return pb.WaitRequestResponse(
-            prevented_inconsistency=answer.prevented,
+            prevented_inconsistency=answer.was_released,
             timed_out=answer.outcome is WaitOutcome.TIMED_OUT,
         )
 
@@ -291,6 +292,7 @@ class MainService:
             async for batch in batches:
                 for event in batch:
                     if isinstance(event, BranchIsOpen):
+                        await self._node.turn_for_message()
                         bid = bid_of(event.branch_id, event.request_id)
                         await call.write(pb.SubscribeResponse(bid=bid, tag=event.tag))
         finally:

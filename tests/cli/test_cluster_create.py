@@ -1,0 +1,159 @@
+"""`rendezvous cluster create`: what it writes, what another run keeps, and what it refuses."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+import tomllib
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from rendezvous_raft.admin import creation
+from rendezvous_raft.cli.app import app
+from rendezvous_raft.tls.authority import Authority, CertificateSpec
+from rendezvous_raft.tls.certificates import read_certificates
+from rendezvous_raft.tls.identity import identity_of
+
+GUIDE = (Path(__file__).resolve().parents[2] / "deploy/README.md").read_text(encoding="utf-8")
+THREE = "--member eu-1=10.0.1.10@eu --member us-1=10.0.2.10@us --member ap-1=10.0.3.10@ap"
+WATCHES = """
+[[watch]]
+service = "posts"
+region = "eu"
+Primary-URL = "redis://app:secret@db"
+probe = { kind = "redis", endpoints = ["redis://eu"] }
+[[watch]]
+service = "search"
+region = "us"
+probe = { kind = "redis", endpoints = ["redis://us"] }
+"""
+
+
+@pytest.fixture(autouse=True)
+def desk(tmp_path, monkeypatch):
+    """Packing the package takes long, and tests/deploy/test_guide.py installs the real one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(creation, "installed_wheel", lambda: ("stand-in.whl", b""))
+    Path("rendezvous-monitor.toml").write_text(WATCHES, encoding="utf-8")
+
+
+def create(flags: str = "", status: int = 0) -> str:
+    done = CliRunner().invoke(app, ["cluster", "create", "shop", *shlex.split(flags)])
+    assert done.exit_code == status, done.output
+    return done.output
+
+
+def settings_of(name: str) -> dict:
+    return tomllib.loads(Path("shop", name, "settings.toml").read_text(encoding="utf-8"))
+
+
+def files() -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in Path("shop").rglob("*") if file.is_file()}
+
+
+def test_a_member_has_the_settings_of_the_guide_and_only_its_own_key():
+    create(THREE)
+    printed = re.search(r"## Settings of a member.*?```toml\n(.*?)```", GUIDE, re.DOTALL)[1]
+    assert settings_of("eu-1") == tomllib.loads(printed)
+    keys = [file for file, content in files().items() if b"PRIVATE KEY" in content]
+    assert [key.name for key in keys if key.parent.name == "eu-1"] == ["eu-1-key.pem"]
+    assert not any(file.stat().st_mode & 0o077 for file in (*keys, Path("shop")))
+
+
+def test_a_monitor_gets_its_region_and_no_password_of_the_application():
+    assert "no monitor watches the region us" in create(f"{THREE} --monitor m=10.0.1.21@eu")
+    assert [watch["service"] for watch in settings_of("m")["watch"]] == ["posts"]
+    assert not any(b"secret@" in content for content in files().values())
+    owner = identity_of(read_certificates(Path("shop/m/m.pem"))[0], None)
+    assert (owner.role, owner.services, owner.regions) == ("monitor", {"posts"}, {"eu"})
+
+
+def test_a_client_works_wherever_its_directory_is_and_its_region_stays_text():
+    region = "u s'$(x)\""
+    create(f"--member a=10.0.0.1 --member {shlex.quote(f'b=[fd00::1]:8000@{region}')}")
+    create(f"--client {shlex.quote(f'app@{region}')}")
+    moved = Path(shutil.move("shop/app", "another place")).absolute()
+    assert subprocess.check_output([moved / "env"], text=True).splitlines() == [
+        "RENDEZVOUS_ENDPOINTS=[fd00::1]:8000,10.0.0.1:7600",
+        f"RENDEZVOUS_REGION={region}",
+        f"RENDEZVOUS_TLS_CA={moved}/ca.pem",
+        f"RENDEZVOUS_TLS_CERT={moved}/app.pem",
+        f"RENDEZVOUS_TLS_KEY={moved}/app-key.pem",
+    ]
+    assert settings_of("a")["members"][1]["region"] == region
+
+
+def test_another_run_changes_only_what_is_due():
+    create(THREE)
+    before = files()
+    create(THREE)
+    create()
+    assert files() == before
+    ending = CertificateSpec("member", "us-1", ("10.0.2.10",))
+    Authority.open(Path("shop/certs")).issue([ending], valid_for=timedelta(days=80), replace=True)
+    create("--member ap-1=new.example@ap")
+    changed = {file.name for file, content in files().items() if content != before[file]}
+    assert {"us-1.pem", "ap-1.pem"} <= changed
+    assert not {"eu-1.pem", "ca.pem"} & changed
+    renewed = read_certificates(Path("shop/us-1/us-1.pem"))[0]
+    assert (renewed.not_after - renewed.not_before).days > 800
+    assert "new.example" in read_certificates(Path("shop/ap-1/ap-1.pem"))[0].hosts
+
+
+def test_later_members_join_and_a_shard_founds_its_own_group():
+    create("--member a=10.0.0.1")
+    with Path("shop/cluster.toml").open("a", encoding="utf-8") as file:
+        file.write("[settings]\nhttp_tls = true\ntimers.rtt_max_ms = 160\n")
+    assert re.search(r"cluster add b .* --non-voter", create("--non-voter b=10.0.0.2@us"))
+    assert "shard add s2 10.0.0.3:7600" in create("--shard s2 --member c=10.0.0.3")
+    found = [settings_of(name) for name in "abc"]
+    assert [(one.get("join"), len(one["members"])) for one in found] == [
+        (None, 2),
+        (True, 2),
+        (None, 1),
+    ]
+    assert all(one["http_tls"] for one in found)
+    assert found[0]["timers"] == {"profile": "wan", "rtt_max_ms": 160}
+
+
+def test_a_run_never_undoes_a_revocation():
+    create("--member a=10.0.0.1 --client app")
+    old = files()
+    assert CliRunner().invoke(app, ["cert", "revoke", "shop/certs/app.pem"]).exit_code == 0
+    assert "the certificate of app is revoked" in create()
+    crl, certificate = Path("shop/a/ca.crl"), Path("shop/app/app.pem")
+    assert (files()[crl] != old[crl], files()[certificate] == old[certificate]) == (True, True)
+    Path("shop/certs/ca.crl").unlink()
+    assert "would admit every revoked certificate" in create(status=2)
+    shutil.rmtree("shop/certs")
+    assert "would not trust another authority" in create(status=2)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("", "at least one member"),
+        ("--member a", "host"),
+        ("--member a=fd00::1", "in brackets"),
+        ("--member a=0.0.0.0", "of one machine"),  # tidy: allow all-interfaces: it is refused
+        ("--member a=-oProxy", "of one machine"),
+        ("--member ../a=h", "letters, digits"),
+        ("--member a=h:80", "port"),
+        ("--member a=h --member A=i", "is taken"),
+        ("--member a=h --client a-key", "is taken"),
+        ("--member certs=h", "is reserved"),
+        ("--member a=h --member b=h:7602", "would both listen on h:7602"),
+        ("--member a=localhost --member b=h", "cannot reach a"),
+        ("--non-voter a=h", "one must vote"),
+        ("--member a=h --monitor m=h@ap", "the watches are in eu, us"),
+        ("--member a=h --cluster-id 'my shop'", "cluster_id"),
+    ],
+)
+def test_bad_input_is_named_and_nothing_is_written(flags, message):
+    assert message in " ".join(create(flags, status=2).split())
+    assert not Path("shop").exists()
