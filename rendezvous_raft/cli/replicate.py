@@ -27,6 +27,7 @@ from rendezvous_raft.membership import MEMBERS_MAX
 if TYPE_CHECKING:
     from rendezvous_raft.replicate.dev import DevReplicas
     from rendezvous_raft.replicate.settings import ReplicaConfig
+    from rendezvous_raft.replicate.verdict import Verdict
 
 WATCH_S = 0.5
 """How often `--dev` asks its replicas whether they serve."""
@@ -40,6 +41,7 @@ _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 EPILOG = examples(
     "rendezvous replicate --dev 3 -- python app.py",
     "rendezvous replicate --dev 3 --snapshot-directory -- python app.py",
+    "rendezvous replicate --dev 3 -- gunicorn --bind 127.0.0.1:{port} shop:app",
     "rendezvous replicate --config replica.toml -- python app.py",
     "rendezvous replicate --config replica.toml --skip 17",
     more="docs/replicate.md says what the application must be.",
@@ -149,6 +151,23 @@ EPILOG = examples(
     help="Beginnings of the paths whose answers may differ between replicas.  [default: none]",
 )
 @setting_option(
+    "--on-difference",
+    type=click.Choice(["heal", "stop"]),
+    help="heal: report different answers, and rebuild a copy whose state differs. stop: take a"
+    " replica out of service at any different answer.  [default: heal]",
+)
+@setting_option(
+    "--forwarded-headers/--no-forwarded-headers",
+    default=None,
+    help="Add the client's address to X-Forwarded-For and Forwarded.  [default: forwarded-headers]",
+)
+@setting_option(
+    "--check-late-writes/--no-check-late-writes",
+    default=None,
+    help="Pause after some writes, and report files that change after the answer."
+    "  [default: only with --dev]",
+)
+@setting_option(
     "--name", metavar="NAME", help="Name of this replica, one of `members`.  [default: node-1]"
 )
 @setting_option("--cluster-id", metavar="ID", help="Id of the cluster.  [default: replicate]")
@@ -184,9 +203,9 @@ def replicate(
 ) -> None:
     """Replicate an HTTP service, so that it survives the loss of a machine.
 
-    Each replica runs COMMAND, which must listen on the port in the variable PORT. Every replica
-    accepts requests, and all copies execute them in the same order. The application must be
-    deterministic: the same requests must give the same answers.
+    Each replica runs COMMAND, in which {port} and {directory} are replaced. It must listen on that
+    port, which is also in the variable PORT. Every replica accepts requests, and all copies execute
+    them in the same order. The application should be deterministic; --dev ends with a verdict.
     """
     session = session_of(ctx)
     if die_with_parent is not None:
@@ -249,6 +268,7 @@ def _dev_replicas(
         raise click.UsageError(f"--dev chooses {', '.join(chosen)} itself")
     if settings.app_template:
         given["app_template"] = str(settings.app_template.absolute())
+    given.setdefault("check_late_writes", True)
     return DevReplicas(
         command, directory=settings.directory, count=count, base_port=base_port, settings=given
     )
@@ -260,21 +280,29 @@ async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> N
     from rendezvous_raft.devcluster.node_process import NodeFailed  # noqa: PLC0415
     from rendezvous_raft.replicate.application import CANNOT_START  # noqa: PLC0415
     from rendezvous_raft.replicate.dev import Unusable  # noqa: PLC0415
+    from rendezvous_raft.replicate.verdict import Verdict  # noqa: PLC0415
 
     async def run() -> None:
         async with replicas:
             _announce(session, replicas, as_json=as_json)
             started.set()
-            await asyncio.Future()
+            await stop.wait()
+            watching.cancel()
+            await verdict.complete()
+        for line in verdict.lines():
+            _say(session, line)
 
-    started = asyncio.Event()
+    async def stopped_early() -> None:
+        await stop.wait()
+        if started.is_set():
+            await asyncio.wait([running])
+
+    started, verdict = asyncio.Event(), Verdict(replicas.replicas)
     with stop_event() as stop:
         running = asyncio.create_task(run())
-        tasks = (
-            running,
-            *map(asyncio.create_task, (stop.wait(), _watch(session, replicas, started))),
-        )
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        watching = asyncio.create_task(_watch(session, replicas, started, verdict))
+        tasks = (running, asyncio.create_task(stopped_early()), watching)
+        await asyncio.wait(tasks[:2], return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
@@ -286,7 +314,9 @@ async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> N
         if isinstance(error, Unusable):
             next_step = error.next_step
         elif CANNOT_START in str(error):
-            next_step = "correct that; the command runs in an empty directory, and gets PORT"
+            next_step = (
+                "correct that; the command runs in an empty directory, and gets {port} or PORT"
+            )
         raise fail(
             session,
             str(error),
@@ -310,11 +340,13 @@ def _announce(session: Session, replicas: DevReplicas, *, as_json: bool) -> None
         session.note(f"{one.process.name}: status at http://{one.http_address}/, log in {log}")
     endpoints = ",".join(one.grpc_address for one in replicas.replicas)
     session.note(f"try: rendezvous cluster status --endpoints {endpoints}")
-    session.note("All replicas serve. Press Ctrl-C to stop them.")
+    session.note("All replicas serve. Press Ctrl-C to stop them, and to get the verdict.")
 
 
-async def _watch(session: Session, replicas: DevReplicas, started: asyncio.Event) -> None:
-    """Says when a replica leaves the service or returns, and why a start takes long."""
+async def _watch(
+    session: Session, replicas: DevReplicas, started: asyncio.Event, verdict: Verdict
+) -> None:
+    """Says when a replica leaves the service or returns, and when answers differ."""
     from rendezvous_raft.devcluster.node_process import fetch_readiness  # noqa: PLC0415
     from rendezvous_raft.replicate.dev import failed_checks  # noqa: PLC0415
 
@@ -323,13 +355,21 @@ async def _watch(session: Session, replicas: DevReplicas, started: asyncio.Event
     said = {one.url: "serves" for one in replicas.replicas}
     while True:
         await asyncio.sleep(WATCH_S)
+        for line in await verdict.collect():
+            _say(session, line)
         for one in replicas.replicas:
             is_ready, page = await fetch_readiness(one.http_address)
             text = "serves" if is_ready else f"is out of service: {failed_checks(page)}"
+            if is_ready and (source := verdict.states.get(one.url, {}).get("forwards_to")):
+                text = f"differs, and forwards its clients to {source}"
             if not (one.process.running or "[+]" in page):
                 again = ("rendezvous", "replicate", "-c", str(one.config_file), "--")
                 text = f"has exited. To restart it: {shlex.join((*again, *replicas.command))}"
             if said[one.url] != text:
                 said[one.url] = text
-                with suppress(BrokenPipeError):  # the replicas outlive a reader that has left
-                    session.note(f"{one.process.name} {text}")
+                _say(session, f"{one.process.name} {text}")
+
+
+def _say(session: Session, text: str) -> None:
+    with suppress(BrokenPipeError):  # the replicas outlive a reader that has left
+        session.note(text)

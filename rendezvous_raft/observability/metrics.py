@@ -578,7 +578,7 @@ class ReplicaMetrics:
             return registry.gauge(f"replicate_{name}", text)
 
         self.serving = gauge("serving", "1 while this replica serves clients.")
-        self.diverged = gauge("diverged", "1 if it has stopped because its answer differed.")
+        self.diverged = gauge("diverged", "1 while its state differs: it forwards, or has stopped.")
         self.disputed = gauge("disputed", "1 while answers differ, and too few exist to decide.")
         self.ordered = gauge("ordered_index", "Index of the newest request.")
         self.delivered = gauge("delivered_index", "Index that the local application has reached.")
@@ -589,6 +589,12 @@ class ReplicaMetrics:
             "replicate_requests", "Requests of clients: `answered`, or the error.", ("outcome",)
         )
         self.restarts = registry.counter("replicate_app_restarts", "Recoveries of the application.")
+        self.differences = registry.counter(
+            "replicate_differences",
+            "Answers that differ: `read`, `replay`, and of writes `body`, `status`, `late_write`.",
+            ("kind",),
+        )
+        self.healings = registry.counter("replicate_healings", "Rebuilds of a copy that differed.")
         self.snapshot_failures = registry.counter(
             "replicate_snapshot_failures", "Snapshots of the application that failed."
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import socket
@@ -11,11 +12,13 @@ import subprocess
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
 from rendezvous_raft.config import Address
 from rendezvous_raft.replicate.settings import ReplicaConfig
+from rendezvous_raft.replicate.workers import Workers
 
 POLL_S = 0.02
 STOP_S = 5.0
@@ -24,6 +27,9 @@ CANNOT_START = "the application cannot start"
 """Begins the messages at which `--dev` gives up."""
 _GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 """Kills its process group when its input ends, which it does when the interceptor dies."""
+FILES_MAX = 1_000
+"""Files that `Application.files` looks at. It runs on the event loop."""
+_PLACEHOLDER = re.compile(r"\{(\{(?:port|directory)\})\}|(?<!\$)\{(port|directory)\}")
 _SCRIPTS = frozenset(
     (".py", ".pyz", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".sh", ".jar")
 )
@@ -48,6 +54,12 @@ def located(command: Sequence[str]) -> list[str]:
         if is_code and os.path.isfile(word):  # noqa: PTH113 - never raises, for any text
             found[place] = str(Path(word).absolute())
     return found
+
+
+def filled(command: Sequence[str], *, port: int, directory: Path) -> list[str]:
+    """Replaces `{port}` and `{directory}`. `{{port}}` gives `{port}`, and `${port}` stays."""
+    values = {"port": str(port), "directory": str(directory)}
+    return [_PLACEHOLDER.sub(lambda found: found[1] or values[found[2]], word) for word in command]
 
 
 def reserve_port() -> socket.socket:
@@ -77,6 +89,7 @@ class Application:
     def __init__(self, config: ReplicaConfig, command: Sequence[str]) -> None:
         self.is_child = config.app_address is None
         self.address = Address.parse(config.app_address or "127.0.0.1:0")
+        self.workers = Workers()
         self._config = config
         self._command = located(command)
         self._guard: subprocess.Popen[bytes] | None = None
@@ -94,6 +107,17 @@ class Application:
             if process is not None and (code := process.poll()) is not None:
                 return f"exited with status {code}" if code >= 0 else f"got signal {-code}"
         return None
+
+    def files(self) -> dict[str, tuple[int, int]]:
+        """Returns size and time of the files in the working directory, except for logs."""
+        found, directory = {}, self._config.app_dir
+        paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
+        for path in islice(paths, FILES_MAX):
+            with suppress(OSError):
+                if path.suffix not in {".log", ".pyc"}:
+                    status = path.lstat()
+                    found[str(path.relative_to(directory))] = (status.st_size, status.st_mtime_ns)
+        return found
 
     def empty_directory(self, *, with_template: bool) -> None:
         """Deletes the files of the stopped application. Blocks."""
@@ -127,23 +151,32 @@ class Application:
             if await self.is_listening():
                 raise Broken(f"{CANNOT_START}: another process listens on {self.address}")
             candidates.append(Address("::1", port))  # where some runtimes put `localhost`
+            command = filled(self._command, port=port, directory=self._config.app_dir)
             try:
-                self._process = self._spawn(self._command, None, None)
+                self._process = self._spawn(command, None, None)
             except OSError as error:
                 raise Broken(f"{CANNOT_START}: {error}") from None
         timeout_s = self._config.app_start_timeout_s
         deadline_s = time.monotonic() + timeout_s
+
+        def may_wait() -> bool:
+            return time.monotonic() < deadline_s and not self.ending()
+
         while time.monotonic() < deadline_s:
             if ending := self.ending():
                 raise Broken(f"{CANNOT_START}: it {ending} in {self._config.app_dir}")
             for address in candidates:
                 if await self.is_listening(address):
                     self.address = address
+                    if self._process:
+                        await self.workers.find(self._process.pid, address, may_wait)
+                    if ending := self.ending():
+                        raise Broken(f"{CANNOT_START}: it {ending} in {self._config.app_dir}")
                     return
             await asyncio.sleep(POLL_S)
         raise Broken(
             f"{CANNOT_START}: nothing listens on {self.address} after {timeout_s:g} s. It must use"
-            " the variable PORT; see also the settings app_port and app_start_timeout_s"
+            " {port} or the variable PORT; see also the settings app_port and app_start_timeout_s"
         )
 
     async def is_listening(self, address: Address | None = None) -> bool:
@@ -191,6 +224,7 @@ class Application:
         if self._reservation:
             self._reservation.close()
         self._guard = self._process = self._reservation = None
+        self.workers = Workers()
 
     def _spawn(
         self, command: Sequence[str], source: IO[bytes] | None, target: IO[bytes] | None

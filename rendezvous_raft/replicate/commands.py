@@ -6,18 +6,22 @@ import asyncio
 import enum
 import secrets
 import time
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias, cast, get_type_hints
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, cast, get_args, get_type_hints
 
 import msgpack
 
 from rendezvous_raft import errors
 from rendezvous_raft.replication.machines import CodecError
+from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
     from rendezvous_raft.consensus import Replicator
     from rendezvous_raft.replicate.machine import History
 
+VERSION = 2
+"""The newest version of the commands. It begins with `Activate`, and has all actions after it."""
 PART_BYTES = 256 * 1024
 """Half of what the engine allows for one command."""
 TIMEOUT_S = 10.0
@@ -39,7 +43,7 @@ class Order(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Carries bytes for the `Order` or `Snapshot` with the same number."""
+    """Carries bytes for the `Order`, `Snapshot` or `Tell` with the same number."""
 
     position: int
     content: bytes
@@ -70,8 +74,68 @@ class Skip(NamedTuple):
     request: int
 
 
-Action: TypeAlias = Order | Part | Snapshot | Report | Reset | Skip
-_ACTIONS = (Order, Part, Snapshot, Report, Reset, Skip)
+class Activate(NamedTuple):
+    """Turns on a version of the commands that all members know."""
+
+    version: int
+
+
+class Settle(NamedTuple):
+    """Decides the answers up to a request without the votes that are still missing."""
+
+    request: int
+    voters: str
+
+
+class Crash(NamedTuple):
+    """Says that the application has died or hung while it executed a request."""
+
+    request: int
+    voters: str
+
+
+class Heal(NamedTuple):
+    """Asks for a snapshot of the current state, for a copy that differs."""
+
+
+class Rejoin(NamedTuple):
+    """Declares that the state of a copy that has differed counts again."""
+
+    voters: str
+    lost: str
+    """Empty if the copy has healed. Otherwise it takes over from these replicas."""
+
+
+class RollCall(NamedTuple):
+    """Asks the other replicas whether they serve."""
+
+
+class Present(NamedTuple):
+    """Answers a `RollCall`."""
+
+    serves: bool
+
+
+class Ask(NamedTuple):
+    """Asks a replica for its answer to a request. An empty name asks all for a sample."""
+
+    request: int
+    replica: str
+
+
+class Tell(NamedTuple):
+    """Answers an `Ask`."""
+
+    request: int
+    is_sample: bool
+    end: bytes
+    """The bytes after those in the parts."""
+
+
+Action: TypeAlias = (Order | Part | Snapshot | Report | Reset | Skip) | (
+    Activate | Settle | Crash | Heal | Rejoin | RollCall | Present | Ask | Tell
+)
+_ACTIONS: tuple[Callable[..., Action], ...] = get_args(Action)
 """The position is the code of an action in the log."""
 _TYPES = [(int, str, int, int, int, int, *get_type_hints(action).values()) for action in _ACTIONS]
 
@@ -105,6 +169,14 @@ class Result(NamedTuple):
 
     outcome: Outcome
     request: int = 0
+
+
+class Notice(Result):
+    """The result of a command that is meant for the other interceptors, and not for the state."""
+
+    sender: str
+    action: Action
+    parts: Iterable[bytes]
 
 
 def encode(command: Command) -> bytes:
@@ -141,6 +213,23 @@ class Log:
     def history(self) -> History:
         """The local state. The engine may replace the object at any `await`."""
         return self.engine.state
+
+    @property
+    def differs_at(self) -> int:
+        """The request at which the state of the local copy has proved different, or 0."""
+        return self.history.diverged.get(self.replica, 0)
+
+    @property
+    def voters(self) -> str:
+        """The names of the voting members, separated by spaces."""
+        members = self.engine.status().members
+        return " ".join(one.name for one in members if one.standing is Standing.VOTER)
+
+    async def activate(self) -> None:
+        """Turns on the newest version of the commands, once all members know it."""
+        if self.history.version < VERSION <= self.engine.status().command_version:
+            with suppress(errors.RendezvousError):  # the caller tries again
+                await self.propose(Activate(VERSION))
 
     async def propose(self, action: Action, parts: Iterable[bytes] = ()) -> Result:
         """Proposes the parts one by one, then the action. Errors as in `Replicator.propose`."""

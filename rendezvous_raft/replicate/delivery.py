@@ -1,13 +1,14 @@
 """Delivers the ordered requests to the local application, and recovers it after a failure.
 
-One *life* of the application begins with its recovery. Then four tasks run: one delivers, one
-watches, one reports digests, and one may publish a snapshot. `Broken` in any of them ends the life,
-and the next one begins. Nothing here can hold up the engine or another replica.
+One *life* of the application begins with its recovery. Then five tasks run: one delivers, one
+watches, one reports digests, one heals, and one may publish a snapshot. `Broken` in any of them
+ends the life, and the next one begins. Nothing here can hold up the engine or another replica.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import tempfile
@@ -19,19 +20,34 @@ from typing import TYPE_CHECKING
 from rendezvous_raft import errors, syncing
 from rendezvous_raft.replicate import snapshots
 from rendezvous_raft.replicate.application import CANNOT_START, STOP_S, Application, Broken, Stuck
-from rendezvous_raft.replicate.commands import PART_BYTES, Log, Report, Reset, Snapshot
-from rendezvous_raft.replicate.machine import DIGEST_BYTES, NO_ANSWER, UNCHECKED, Request, differ
+from rendezvous_raft.replicate.commands import (
+    VERSION,
+    Crash,
+    Heal,
+    Log,
+    Rejoin,
+    Reset,
+    Snapshot,
+)
+from rendezvous_raft.replicate.comparison import Comparison
+from rendezvous_raft.replicate.differences import (
+    SAMPLE_BYTES,
+    Differences,
+    Kind,
+    Sample,
+    request_line,
+)
+from rendezvous_raft.replicate.digests import NO_ANSWER, UNCHECKED, conflict
+from rendezvous_raft.replicate.machine import Request, is_read
 from rendezvous_raft.replicate.messages import (
     Answer,
     Refusal,
     Spare,
     Unanswered,
     exchange,
-    has_path,
     stamped,
 )
 from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
-from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
@@ -53,6 +69,26 @@ BATCH_MAX = 64
 """Deliveries before reads and snapshots get their turn."""
 SNAPSHOT_DUE_BYTES = 16 * MIB
 SNAPSHOT_RETRY_S = 10.0
+SNAPSHOT_TURN_S = 2.0
+"""How long each replica leaves a snapshot for healing to those before it."""
+HEAL_PAUSES_S = (10.0, 30.0, 120.0, 600.0)
+"""The least time after each healing until the next. An hour without one starts the list again."""
+CALM_S = 3_600.0
+RECENT_MS = 10_000
+"""How long any answer is kept, for the replicas that ask for it."""
+ABORT_S = (0.5, 2.0)
+"""A server error that took longer than the first time may come from a worker that its master has
+aborted. Such a worker ends within the second time."""
+LATE_WRITE_S = 0.05
+LATE_CHECK_EVERY_S = 0.25
+
+
+class _Healing(Broken):
+    """The state of the copy differs, so the interceptor replaces it."""
+
+
+class _Crashed(Broken):
+    """The application has died or hung while it executed a request."""
 
 
 class Delivery:
@@ -63,12 +99,15 @@ class Delivery:
         config: ReplicaConfig,
         log: Log,
         application: Application,
+        differences: Differences,
         metrics: ReplicaMetrics,
         logger: FilteringBoundLogger,
     ) -> None:
         self.delivered = 0
         """The application has executed the requests up to this index."""
-        self.diverged_at = 0
+        self.stopped_at = 0
+        """The request whose different answer has stopped this replica, with `on_difference`."""
+        self._differences = differences
         self._config, self._log, self._app, self._logger = config, log, application, logger
         self._problem: str | None = "waiting for a majority of the replicas"
         self._failures = 0
@@ -80,15 +119,23 @@ class Delivery:
         """The application gets one request at a time."""
         self._spare = Spare()
         self._skipped = 0
+        self._crashed_at = 0
+        self._worker_ended_at = -1
+        self._replaces_workers = False
+        """Whether the server ends its workers as a routine, and the files have their state."""
+        self._healings, self._healed_s = 0, 0.0
+        self._late_check_s = 0.0
         self._begin_life(0)
         self._metrics = metrics
 
     def _begin_life(self, index: int) -> None:
         self.delivered = self._sent = index
         self._answers = snapshots.KeptAnswers()
-        self._reported = min(index, self._log.history.agreed)
-        self._digests = bytearray(UNCHECKED * (index - self._reported))
-        """Of the requests after `_reported`."""
+        """Of the requests with a key. They are part of a snapshot."""
+        self._recent = snapshots.KeptAnswers()
+        self._comparison = Comparison(self._config, self._log, index, self._note_difference)
+        self._is_rebuilt = bool(self._log.differs_at)
+        """Whether this life has replaced a state that differed."""
         self._failure: str | None = None
         """What another task has found, for `_watch` to raise."""
         self._wrongly_sent = 0
@@ -96,12 +143,26 @@ class Delivery:
         self._is_saving = False
         self._app_index = 0
 
-    # For the proxy
+    # For the proxy and the relay
 
     @property
     def problem(self) -> str | None:
         """Why this replica is out of service, or None if it serves."""
         return self._problem or self._failure or self._stall
+
+    @property
+    def compared(self) -> int:
+        """The answers up to this index have been compared with those that count."""
+        return self._comparison.compared
+
+    def kept(self, index: int) -> Answer | None:
+        """Returns the answer to a request that is recent or has a key."""
+        return self._recent.get(index) or self._answers.get(index)
+
+    def sample_of(self, answer: Answer) -> Sample:
+        """Returns the beginning of what the replicas compare of an answer."""
+        content = answer.content(with_validators=not self._config.is_strict, bytes_max=SAMPLE_BYTES)
+        return Sample(answer.status, content)
 
     def check_serving(self) -> None:
         """Raises a `Refusal` if this replica is out of service."""
@@ -116,7 +177,7 @@ class Delivery:
             TimeoutError: the time is over, or the application will not get there soon.
         """
         if index <= self.delivered:
-            return self._answers.get(index)
+            return self.kept(index)
         future: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(index, []).append(future)
         try:
@@ -144,7 +205,9 @@ class Delivery:
             message = stamped(message, time=now_ms, seed=secrets.randbits(63))
             index, address = self.delivered, self._app.address
             await self._check_app_index()
-            return await exchange(address, message, timeout_s=self._config.app_timeout_s), index
+            answer = await exchange(address, message, timeout_s=self._config.app_timeout_s)
+            self._check_workers()
+            return answer, index
         except Unanswered:
             pass
         except (Broken, OSError) as error:
@@ -153,11 +216,11 @@ class Delivery:
         finally:
             self._turn.release()
         await asyncio.sleep(DYING_S)
-        if self.problem or self._app.ending() or self._app.pid != pid:
+        if self.problem or self._ending() or self._app.pid != pid:
             raise Refusal(503, "out_of_service", "the application died; retry the read")
         raise _no_answer()
 
-    def history_changed(self, *_: object) -> None:
+    def history_changed(self) -> None:
         """Wakes the delivery. The engine calls it, before anybody else sees the change."""
         self._changed.set()
         skipped = self._log.history.skipped
@@ -165,7 +228,7 @@ class Delivery:
             self._skipped = skipped
             if self._sent >= skipped:
                 self._wrongly_sent = skipped
-                self._failure = f"an operator has skipped request {skipped}, which this copy got"
+                self._failure = f"request {skipped} was skipped, and this copy got it"
 
     # The lives
 
@@ -177,9 +240,10 @@ class Delivery:
                 self._problem = str(error)
                 if isinstance(error, Stuck):
                     await self._stay_out()
-                else:
+                elif not isinstance(error, _Healing):
                     self._logger.warning("application_failed", reason=self._problem)
                 await self._app.stop()
+                await self._report_end(error)
                 await asyncio.sleep(PAUSES_S[min(self._failures, len(PAUSES_S) - 1)])
                 self._failures += 1
                 self._metrics.restarts.inc()
@@ -195,6 +259,7 @@ class Delivery:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._watch())
                 tasks.create_task(self._report_regularly())
+                tasks.create_task(self._heal_when_needed())
                 if self._config.has_snapshots:
                     tasks.create_task(self._snapshot_regularly())
                 try:
@@ -205,31 +270,39 @@ class Delivery:
             error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
             if not isinstance(error, Broken | Stuck | OSError):
                 self._logger.error("delivery_failed", exc_info=error)  # noqa: TRY400
-            if self.diverged_at or 0 < self._wrongly_sent <= self.delivered:
+            if self.stopped_at or 0 < self._wrongly_sent <= self.delivered:
                 with suppress(OSError):
                     self._mark_unknown()
             return error
         raise AssertionError
 
+    async def _report_end(self, error: Exception) -> None:
+        """Reports the last answers of a life, and the request that has ended it."""
+        if self._wrongly_sent:
+            return
+        await self._comparison.report()
+        history = self._log.history
+        may_skip = self._app.is_child and not self._config.is_strict and history.version >= VERSION
+        if isinstance(error, _Crashed) and may_skip and self._sent > history.agreed:
+            self._crashed_at = self._sent
+            with suppress(errors.RendezvousError):  # the next crash is reported too
+                await self._log.propose(Crash(self._sent, self._log.voters))
+
     async def _stay_out(self) -> None:
         """Leaves the application as it is, for an operator to look at, until it ends."""
-        event = "replica_diverged" if self.diverged_at else "replica_out_of_service"
+        event = "replica_diverged" if self.stopped_at else "replica_out_of_service"
         self._logger.error(event, reason=self._problem)
         self._give_up_waiting()
         while not self._app.ending():
-            await self._report()
+            await self._comparison.report()
             await asyncio.sleep(REPORT_S)
 
     async def _recover(self) -> None:
         """Starts the application in a known state."""
         config, app = self._config, self._app
         self._begin_life(0)
-        while True:  # once the command is applied here, so is everything committed before it
-            with suppress(errors.RendezvousError):
-                await self._log.propose(Reset())
-                break
-            await asyncio.sleep(REPORT_S)
-        self.diverged_at = 0
+        await self._join()
+        self.stopped_at = 0
         self._problem = self._problem if self._failures else "the application is starting"
         has_state = not app.is_child or config.app_dir.exists()
         if config.app_index_path and has_state and not self._distrust.exists():
@@ -242,6 +315,7 @@ class Delivery:
                 )
             if index + 1 >= history.first:
                 self._begin_life(index)
+                self._is_rebuilt = index < self._log.differs_at
                 return
             await app.stop()
         elif app.is_child and not self._distrust.exists() and any(config.app_dir.glob("*")):
@@ -274,6 +348,15 @@ class Delivery:
         self._begin_life(index)
         self._answers = answers
 
+    async def _join(self) -> None:
+        """Withdraws the votes of the last life. Afterwards the local history is current."""
+        while True:
+            with suppress(errors.RendezvousError):
+                await self._log.propose(Reset())
+                break
+            await asyncio.sleep(REPORT_S)
+        await self._log.activate()
+
     def _mark_unknown(self) -> None:
         self._distrust.touch()
         descriptor = os.open(self._config.directory, os.O_RDONLY)
@@ -305,12 +388,13 @@ class Delivery:
     # Delivering
 
     async def _deliver_all(self) -> None:
+        await self._log.activate()  # a new cluster compares from its first request on
         target = self._log.history.last
         self._problem = f"catching up from request {self.delivered} to {target}"
         if self._failures > 1:
             self._problem += f", after {self._failures} failures of the application"
         for index in [index for index in self._waiting if index <= self.delivered]:
-            self._release(index, self._answers.get(index))
+            self._release(index, self.kept(index))
         await self._check_app_index()
         while True:
             self._changed.clear()
@@ -338,18 +422,41 @@ class Delivery:
         request = self._log.history.requests.get(index)
         if request is None:
             raise Broken(f"request {index} is no longer kept, so the snapshot must be restored")
-        answer = await self._execute(index, request)
-        self.delivered = index
+        answer, digest = await self._execute(index, request)
+        files = self._app.files() if self._is_late_check_due(index, request) else None
+        comparison, now_ms = self._comparison, self._log.history.time_ms
         if request.key_expires_ms:
             self._answers.add(index, request.key_expires_ms, answer)
-        self._answers.trim(self._log.history.time_ms)
+        self._recent.add(index, now_ms + RECENT_MS, answer)
+        comparison.add(index, digest)
+        self._compare()
+        if index == self._crashed_at or conflict(digest, self._log.history.digests.get(index)):
+            # The machine must know this answer before a client does. It then no longer skips the
+            # request, or it makes this replica forward.
+            await comparison.report()
+            await self._until(lambda: comparison.reported >= index)
+            if self._failure:
+                raise Broken(self._failure)
+        self.delivered = index
+        self._answers.trim(now_ms)
+        self._recent.trim(now_ms)
         self._release(index, answer)
+        if files is not None:
+            await asyncio.sleep(LATE_WRITE_S)
+            self._late_check_s = time.monotonic() + LATE_CHECK_EVERY_S
+            for name, _ in sorted(files.items() ^ self._app.files().items())[:1]:
+                self._differences.note_late_write(index, name)
 
-    async def _execute(self, index: int, request: Request) -> Answer:
-        """Returns the answer to a request, and notes its digest."""
+    def _is_late_check_due(self, index: int, request: Request) -> bool:
+        if not self._config.check_late_writes or self._problem or is_read(request.message):
+            return False
+        return index > self._comparison.replay_end and time.monotonic() >= self._late_check_s
+
+    async def _execute(self, index: int, request: Request) -> tuple[Answer, bytes]:
+        """Returns the answer to a request, and its digest."""
         if not request.message:
-            self._digests += UNCHECKED
-            return Refusal(410, "skipped", "an operator has skipped the request").answer
+            text = "the request crashed the application, and was skipped. It has changed nothing"
+            return Refusal(410, "skipped", text).answer, UNCHECKED
         self._sent, started_s = index, time.monotonic()
         message = stamped(request.message, index=index, time=request.time_ms, seed=request.seed)
         try:
@@ -361,52 +468,94 @@ class Delivery:
                 spare=self._spare,
             )
         except OSError as error:
-            raise self._failed_at(index, _why(error)) from None
+            raise self._crash(_why(error)) from None
         except Unanswered as error:
-            if not await self._all_give_no_answer(index):
-                raise self._failed_at(index, self._app.ending() or _why(error)) from None
-            return _no_answer().answer
-        self._metrics.delivery.observe(time.monotonic() - started_s)
-        if has_path(request.message, self._config.unchecked_paths):
-            digest = UNCHECKED
-        else:  # on the event loop, a large body would delay the engine's heartbeats
-            is_large = len(answer.body) > MIB
-            digest = await asyncio.to_thread(answer.digest) if is_large else answer.digest()
-        self._digests += digest
-        if differ(digest, self._log.history.digests.get(index)):
-            raise self._diverged(index)
-        return answer
+            return _no_answer().answer, await self._digest_of_silence(index, _why(error))
+        took_s = time.monotonic() - started_s
+        self._metrics.delivery.observe(took_s)
+        if answer.status >= 500 and took_s > ABORT_S[0] and self._app.workers.pids:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._until(self._ending), ABORT_S[1])
+            if ending := self._ending():
+                raise self._crash(f"it {ending}")
+        self._check_workers()  # or the answer may come from an empty successor
+        return answer, await self._comparison.digest(request.message, answer)
 
-    async def _all_give_no_answer(self, index: int) -> bool:
-        """Returns whether closing the connection is how the application treats this request.
+    async def _digest_of_silence(self, index: int, reason: str) -> bytes:
+        """Returns a digest if closing the connection is how the application treats this request.
 
         A handler of `http.server` does that when it raises. One such request must not stop the
         service. The evidence: the application lives on, and a majority sees the same.
+
+        Raises:
+            Broken: there is no such evidence.
         """
-        if index > self._log.history.agreed:
+        comparison = self._comparison
+        if self._log.history.digests.get(index) != NO_ANSWER:
             await asyncio.sleep(DYING_S)
-        if self._app.ending() or not await self._app.is_listening():
-            return False
-        self._digests += NO_ANSWER
+        if (ending := self._ending()) or not await self._app.is_listening():
+            raise self._crash(f"it {ending}" if ending else reason)
+        if index <= comparison.replay_end and self._app.is_child and not self._config.is_strict:
+            return NO_ANSWER  # another recovery would give the same
+        comparison.add(index, NO_ANSWER)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._config.app_timeout_s):
                 await self._until(lambda: self._log.history.agreed >= index)
-        return self._log.history.digests.get(index) == NO_ANSWER
+        if self._log.history.digests.get(index) != NO_ANSWER:
+            raise Broken(f"the application did not answer request {index}: {reason}")
+        return NO_ANSWER
 
-    def _failed_at(self, index: int, reason: str) -> Broken:
+    def _ending(self) -> str | None:
+        """Returns how the application or one of its workers has ended, or None."""
+        if ending := self._app.ending():
+            return ending
+        return next((f"lost its worker {pid}" for pid in self._app.workers.ended()), None)
+
+    def _check_workers(self) -> None:
+        """Raises `Broken` if a worker has ended, and may have taken state with it."""
+        workers = self._app.workers
+        if not (ended := workers.ended()):
+            return
+        # A server that replaces its worker after a number of requests does so in each recovery.
+        is_routine = self.delivered <= self._worker_ended_at + 1
+        self._replaces_workers |= is_routine and self._config.snapshot_directory
+        if self._replaces_workers:
+            workers.forget_ended()
+            return
+        self._worker_ended_at = self.delivered
+        self._failure = (
+            f"the worker {ended[0]} of the application has ended, and its memory is lost. If the"
+            " server replaces its workers, as with --max-requests, turn that off, or keep the state"
+            " in files and set snapshot_directory"
+        )
+        raise Broken(self._failure)
+
+    def _crash(self, reason: str) -> Broken:
+        index = self._sent
         text = f"the application did not answer request {index}: {reason}"
         if index > self._log.history.agreed:
             text += f". If that happens on every replica, use `rendezvous replicate --skip {index}`"
-        return Broken(text)
+        return _Crashed(text)
 
-    def _diverged(self, index: int) -> Stuck:
-        self.diverged_at = index
+    def _compare(self) -> None:
+        self._comparison.compare()
+        if self._config.is_strict and self._comparison.conflict_at:
+            raise self._stop_at(self._comparison.conflict_at)
+
+    def _note_difference(self, kind: Kind, index: int, own: bytes, agreed: bytes) -> None:
+        answer = self.kept(index)
+        self._differences.note_answer(
+            kind, index, (own, agreed), lambda: self.sample_of(answer) if answer else None
+        )
+
+    def _stop_at(self, index: int) -> Stuck:
+        self.stopped_at = index
         request = self._log.history.requests.get(index)
-        line = request.message[:200].split(b" HTTP/")[0].split(b"?")[0] if request else b""
+        line = request_line(request.message if request else b"")
         return Stuck(
-            f"diverged: its answer to request {index} ({line.decode(errors='replace')}) differs"
-            " from that of the other replicas. Make the application deterministic or set"
-            " unchecked_paths, then restart this replica"
+            f"diverged: its answer to request {index} ({line}) differs from that of the other"
+            " replicas. Make the application deterministic or set unchecked_paths, then restart"
+            " this replica"
         )
 
     def _release(self, index: int, answer: Answer | None) -> None:
@@ -429,12 +578,14 @@ class Delivery:
             history, now_s = self._log.history, time.monotonic()
             if ending := self._app.ending():
                 if self._sent > self.delivered:
-                    raise self._failed_at(self._sent, f"it {ending}")
+                    raise self._crash(f"it {ending}")
                 raise Broken(f"the application {ending}")
             if self._failure:
                 raise Broken(self._failure)
-            if 0 < history.diverged.get(self._log.replica, 0) <= self.delivered:
-                raise self._diverged(history.diverged[self._log.replica])
+            if not self._turn.locked():  # otherwise the exchange in progress looks
+                self._check_workers()
+            self._app.workers.add_siblings()
+            self._compare()
             if position != self.delivered or history.agreed <= position:
                 position, since_s, self._stall = self.delivered, now_s, None
             elif now_s - since_s > STALL_S and self._is_saving:
@@ -446,21 +597,58 @@ class Delivery:
     async def _report_regularly(self) -> None:
         while True:
             await asyncio.sleep(REPORT_S)
-            await self._report()
+            await self._comparison.report()
 
-    async def _report(self) -> None:
-        digests = bytes(self._digests[:PART_BYTES])
-        if digests:
-            members = self._log.engine.status().members
-            voters = " ".join(one.name for one in members if one.standing is Standing.VOTER)
-            with suppress(errors.RendezvousError):  # the next report repeats them
-                await self._log.propose(Report(self._reported + 1, digests, voters))
-                del self._digests[: len(digests)]
-                self._reported += len(digests) // DIGEST_BYTES
+    async def _heal_when_needed(self) -> None:
+        """Ends the life of a copy whose state differs, and lets a rebuilt one vote again."""
+        while True:
+            await self._until(lambda: self._log.differs_at)
+            with suppress(errors.RendezvousError):  # the next round tries again
+                if self._is_rebuilt and not self._comparison.conflict_at:
+                    await self._rejoin()
+                else:
+                    await self._heal()
+            await asyncio.sleep(TICK_S)
+
+    async def _rejoin(self) -> None:
+        self._compare()
+        if not (self._problem or self._comparison.conflict_at):
+            await self._log.propose(Rejoin(self._log.voters, ""))
+            self._is_rebuilt = False
+            self._logger.info("replica_healed", index=self.delivered)
+
+    async def _heal(self) -> None:
+        """Waits for the turn to heal and for a snapshot. Returns if this copy takes over first."""
+        log, index = self._log, self._log.differs_at
+        self._is_rebuilt = False
+        self._compare()
+        if self._config.is_strict:
+            raise self._stop_at(index)
+        self._mark_unknown()
+        if time.monotonic() > self._healed_s + CALM_S:
+            self._healings = 0
+        pause_s = (0.0, *HEAL_PAUSES_S)[min(self._healings, len(HEAL_PAUSES_S))]
+        can_heal = self._app.is_child or self._config.has_snapshots
+        due_s = self._healed_s + pause_s if can_heal else math.inf
+        wait_s = round(max(0.0, due_s - time.monotonic()), 1) if can_heal else None
+        self._logger.warning("replica_forwards", request=index, heals_in_s=wait_s)
+        await self._until(lambda: not log.differs_at or time.monotonic() >= due_s)
+        if log.differs_at and self._config.has_snapshots:
+            wanted = log.history.last
+            await log.propose(Heal())
+            await self._until(lambda: not log.differs_at or log.history.snapshot_index >= wanted)
+        if log.differs_at:
+            self._healings, self._healed_s = self._healings + 1, time.monotonic()
+            self._metrics.healings.inc()
+            raise _Healing(f"healing, because its state differs since request {index}")
 
     async def _snapshot_regularly(self) -> None:
         while True:
-            await self._until(self._is_snapshot_due)
+            await self._until(lambda: self._is_snapshot_due() or self._is_snapshot_wanted())
+            if not self._is_snapshot_due():
+                await asyncio.sleep(self._rank() * SNAPSHOT_TURN_S)
+                if not self._is_snapshot_wanted():
+                    continue
             try:
                 await self._publish_snapshot()
             except (Broken, OSError, errors.RendezvousError) as error:
@@ -474,10 +662,22 @@ class Delivery:
         count = self.delivered - history.snapshot_index
         due_bytes = min(SNAPSHOT_DUE_BYTES, config.history_bytes_max / 4)
         fullness = max(count / config.snapshot_every, history.size_bytes / due_bytes)
-        if self.problem or count <= 0 or fullness < 1:
+        if self.problem or self._log.differs_at or count <= 0 or fullness < 1:
             return False
-        rank = sum(one.name < self._log.replica for one in self._log.engine.status().members)
-        return fullness >= 1 + min(rank, 4) / 2
+        return fullness >= 1 + self._rank() / 2
+
+    def _is_snapshot_wanted(self) -> bool:
+        history = self._log.history
+        is_able = not (self.problem or self._log.differs_at)
+        return is_able and history.snapshot_index < history.snapshot_wanted <= self.delivered
+
+    def _rank(self) -> int:
+        """Returns the place among those that take snapshots. A doubtful replay gives the last."""
+        if self._comparison.conflict_at:
+            return 5
+        log = self._log
+        names = (one.name for one in log.engine.status().members)
+        return min(4, sum(name < log.replica for name in names if name not in log.history.diverged))
 
     async def _publish_snapshot(self) -> None:
         with tempfile.TemporaryFile(dir=self._config.directory, buffering=0) as file:
@@ -487,15 +687,16 @@ class Delivery:
                     await self._check_app_index()
                     await snapshots.save(self._config, self._app, self._answers, file)
                     await self._check_app_index()
+                    self._check_workers()  # or the snapshot may be that of an empty successor
                 finally:
                     self._is_saving = False
             # Others may restore only a state whose answers a majority has confirmed.
-            await self._until(lambda: min(self._reported, self._log.history.agreed) >= index)
+            await self._until(lambda: min(self._comparison.reported, self.compared) >= index)
             if index > self._log.history.snapshot_index:
                 await self._log.propose(Snapshot(index), snapshots.parts_of(file))
 
     @staticmethod
-    async def _until(condition: Callable[[], bool]) -> None:
+    async def _until(condition: Callable[[], object]) -> None:
         while not condition():  # noqa: ASYNC110 - it depends on several sources
             await asyncio.sleep(TICK_S)
 

@@ -25,8 +25,10 @@ from rendezvous_raft.replicate.commands import (
     packed,
 )
 from rendezvous_raft.replicate.delivery import REPORT_S, TICK_S, Delivery
+from rendezvous_raft.replicate.differences import Differences, write_whole
 from rendezvous_raft.replicate.machine import KIND, History
 from rendezvous_raft.replicate.proxy import Proxy
+from rendezvous_raft.replicate.relay import Relay
 from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.server.build import MemberParts, build_member
@@ -64,7 +66,7 @@ def ask_to_skip(data_dir: Path, index: int) -> str:
     """
     asked, result = data_dir / _SKIP, data_dir / _SKIPPED
     result.unlink(missing_ok=True)
-    _write_whole(asked, str(index))
+    write_whole(asked, str(index))
     deadline_s = time.monotonic() + TIMEOUT_S + 2
     try:
         while not result.exists() and time.monotonic() < deadline_s:
@@ -86,11 +88,17 @@ class Interceptor(ClusterMember[History, Command, Result]):
         self._log = log = Log(self.name, self.replicator)
         self._app = Application(config, command)
         metrics = ReplicaMetrics(parts.registry)
-        self._delivery = delivery = Delivery(config, log, self._app, metrics, parts.logger)
-        self._proxy = Proxy(config, log, delivery, lambda code: metrics.requests.labels(code).inc())
+        self._differences = differences = Differences(config.directory, log, metrics, parts.logger)
+        self._delivery = delivery = Delivery(
+            config, log, self._app, differences, metrics, parts.logger
+        )
+        self._relay = relay = Relay(config, log, delivery)
+        self._proxy = Proxy(
+            config, log, delivery, relay, lambda code: metrics.requests.labels(code).inc()
+        )
         self._tasks: list[asyncio.Task[None]] = []
-        metrics.serving.set_function(lambda: not delivery.problem)
-        metrics.diverged.set_function(lambda: delivery.diverged_at > 0)
+        metrics.serving.set_function(lambda: not self._problem())
+        metrics.diverged.set_function(lambda: bool(delivery.stopped_at or log.differs_at))
         metrics.disputed.set_function(lambda: log.history.is_disputed)
         metrics.ordered.set_function(lambda: log.history.last)
         metrics.delivered.set_function(lambda: delivery.delivered)
@@ -100,12 +108,13 @@ class Interceptor(ClusterMember[History, Command, Result]):
 
     async def open(self) -> None:
         """Starts the engine first: its lock keeps a second process from the application's files."""
-        changed = self._delivery.history_changed
-        self.replicator.set_listener(changed, changed)
+        self.replicator.set_listener(self._applied, self._delivery.history_changed)
         await super().open()
         (self._config.directory / _SKIP).unlink(missing_ok=True)
         await self._proxy.open()
-        self._tasks = [asyncio.create_task(one) for one in (self._delivery.run(), self._attend())]
+        examples = self._differences.run(self._relay.samples)
+        jobs = (self._delivery.run(), self._relay.run(), examples, self._attend())
+        self._tasks = [asyncio.create_task(job) for job in jobs]
 
     def begin_drain(self) -> None:
         """Refuses new requests."""
@@ -126,7 +135,7 @@ class Interceptor(ClusterMember[History, Command, Result]):
 
     def problems(self) -> dict[str, str | None]:
         """Adds the application to the checks of readiness."""
-        return {"application": self._delivery.problem}
+        return {"application": self._problem()}
 
     def details(self) -> dict[str, object]:
         """Adds the application to `/statusz`."""
@@ -134,12 +143,18 @@ class Interceptor(ClusterMember[History, Command, Result]):
         application = {
             "pid": self._app.pid,
             "address": str(self._app.address),
-            "problem": self._delivery.problem,
+            "workers": self._app.workers.pids,
+            "problem": self._problem(),
+            "forwards_to": self._relay.source if self._relay.is_forwarding else None,
             "ordered_index": history.last,
             "delivered_index": self._delivery.delivered,
             "agreed_index": history.agreed,
             "snapshot_index": history.snapshot_index,
+            "compared_index": self._delivery.compared,
             "diverged": history.diverged,
+            "differences": dict(self._differences.counts),
+            "unfinished_examples": self._differences.unfinished,
+            "command_version": history.version,
         }
         return {"application": application}
 
@@ -158,11 +173,24 @@ class Interceptor(ClusterMember[History, Command, Result]):
                     await rest()
         return revision, digest.hexdigest()
 
+    def _applied(self, results: Sequence[Result]) -> None:
+        self._delivery.history_changed()
+        self._relay.hear(results)
+
+    def _problem(self) -> str | None:
+        """Returns why the clients of this replica get no answers, or None if they do."""
+        if not self._relay.is_forwarding:
+            return self._delivery.problem
+        if self._relay.source:
+            return None
+        return f"its state differs since request {self._log.differs_at}, and no other copy serves"
+
     async def _attend(self) -> None:
-        """Logs disputes, and serves `ask_to_skip`."""
+        """Activates new commands, logs disputes, and serves `ask_to_skip`."""
         asked, disputed = self._config.directory / _SKIP, 0
         while True:
             await asyncio.sleep(REPORT_S)
+            await self._log.activate()
             history = self._log.history
             if history.is_disputed and disputed <= history.agreed:
                 disputed = history.agreed + 1
@@ -170,7 +198,7 @@ class Interceptor(ClusterMember[History, Command, Result]):
             with suppress(OSError, ValueError):  # nobody has asked
                 index = int(asked.read_text())
                 asked.unlink()
-                _write_whole(asked.with_name(_SKIPPED), await self._skip(index))
+                write_whole(asked.with_name(_SKIPPED), await self._skip(index))
 
     async def _skip(self, index: int) -> str:
         try:
@@ -184,9 +212,3 @@ class Interceptor(ClusterMember[History, Command, Result]):
         if history.agreed >= history.last:
             return "no request is waiting for an answer"
         return f"the first request that no majority has answered is {history.agreed + 1}"
-
-
-def _write_whole(path: Path, text: str) -> None:
-    unfinished = path.with_suffix(".tmp")
-    unfinished.write_text(text)
-    unfinished.replace(path)

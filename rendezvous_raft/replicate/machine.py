@@ -16,24 +16,36 @@ from typing import Any, NamedTuple
 
 from rendezvous_raft.replicate import commands
 from rendezvous_raft.replicate.commands import (
+    VERSION,
+    Activate,
+    Ask,
     Command,
+    Crash,
+    Heal,
+    Notice,
     Order,
     Outcome,
     Part,
+    Rejoin,
     Report,
     Reset,
     Result,
+    Settle,
     Skip,
     Snapshot,
+)
+from rendezvous_raft.replicate.digests import (
+    DIGEST_BYTES,
+    NO_ANSWER,
+    UNCHECKED,
+    conflict,
+    may_be_overruled,
+    status_of,
+    strongest,
 )
 from rendezvous_raft.replication.machines import MachineKind, Row
 from rendezvous_raft.types import Revision
 
-DIGEST_BYTES = 8
-UNCHECKED = bytes(DIGEST_BYTES)
-"""The digest of an answer that is not compared."""
-NO_ANSWER = b"\xff" * DIGEST_BYTES
-"""The digest of a request at which the application closed the connection, and stayed alive."""
 REQUEST_OVERHEAD_BYTES = 400
 """Memory of a kept request beside its bytes."""
 SLACK_BYTES = 8 * 1024 * 1024
@@ -42,6 +54,7 @@ RUNS_MAX = 256
 """Processes whose commands are recognised as duplicates. The one that was silent longest leaves."""
 _FORMAT = 1
 _NUMBERS = ("revision", "time_ms", "first", "last", "agreed", "skipped", "snapshot_index")
+_LATER_NUMBERS = ("version", "answered", "snapshot_wanted")
 _DONE, _REFUSED = Result(Outcome.DONE), Result(Outcome.REFUSED)
 
 
@@ -49,13 +62,13 @@ class Request(NamedTuple):
     """A request that has an index."""
 
     replica: str
-    """The replica that accepted it."""
+    """The replica whose answer the client gets."""
     time_ms: int
     seed: int
     key_expires_ms: int
     """0 without a key."""
     message: bytes
-    """Request line, headers and body. Empty if an operator has skipped it."""
+    """Request line, headers and body. Empty if it was skipped."""
 
     @property
     def size_bytes(self) -> int:
@@ -105,9 +118,9 @@ class _Run:
     uploads: dict[int, Parts] = field(default_factory=dict)
 
 
-def differ(one: bytes, other: bytes | None) -> bool:
-    """Returns whether two digests prove different answers."""
-    return other is not None and one != other and UNCHECKED not in (one, other)
+def is_read(message: bytes) -> bool:
+    """Returns whether the method of a request promises to change nothing."""
+    return message.startswith((b"GET ", b"HEAD ", b"OPTIONS "))
 
 
 class History:
@@ -133,16 +146,23 @@ class History:
         self.votes: dict[str, dict[int, bytes]] = {}
         """The digests after `agreed`, by replica and index."""
         self.diverged: dict[str, int] = {}
-        """By replica, the first request that it answered differently."""
+        """By replica, the request whose answer has shown that its state differs."""
         self.skipped = 0
-        """The newest request that an operator has skipped."""
+        """The newest request that was skipped."""
         self.runs: dict[int, _Run] = {}
+        self.version = 1
+        self.answered = 0
+        """The newest request that any copy has ever reported an answer to, from version 2 on."""
+        self.snapshot_wanted = 0
+        """A copy that differs waits for a snapshot with this request."""
+        self.crashes: dict[str, tuple[int, int]] = {}
+        """By replica, the request at which its application last crashed, and how often."""
 
     @property
     def is_disputed(self) -> bool:
         """Whether replicas have answered differently, and too few have answered to decide."""
         found = {votes.get(self.agreed + 1, UNCHECKED) for votes in self.votes.values()}
-        return len(found - {UNCHECKED}) > 1
+        return any(self._conflict(one, other) for one in found for other in found)
 
     def apply(self, command: Command) -> Result:
         """Applies a command, unless it is a duplicate."""
@@ -171,7 +191,55 @@ class History:
                 self._agree(action.voters.split())
             case Reset():
                 self.votes.pop(command.replica, None)
-                self.diverged.pop(command.replica, None)
+                if self.version == 1:
+                    self.diverged.pop(command.replica, None)
+            case Activate():
+                return self._activate(action.version)
+            case _:
+                return self._apply_later(command, parts) if self.version > 1 else _REFUSED
+        return _DONE
+
+    def _apply_later(self, command: Command, parts: Parts) -> Result:
+        """Applies an action of version 2."""
+        replica, action = command.replica, command.action
+        match action:
+            case Settle():
+                self._agree(action.voters.split(), overdue=action.request)
+            case Crash():
+                index, count = self.crashes.get(replica, (0, 0))
+                self.crashes[replica] = (action.request, count * (index == action.request) + 1)
+                self._agree(action.voters.split())
+            case Heal():
+                self.snapshot_wanted = self.last
+            case Rejoin():
+                return self._rejoin(replica, action.voters.split(), action.lost.split())
+            case _:
+                if isinstance(action, Ask) and action.replica and action.request in self.requests:
+                    request = self.requests[action.request]
+                    if request.replica in self.diverged:
+                        self.requests[action.request] = request._replace(replica=action.replica)
+                notice = Notice(Outcome.DONE)
+                notice.sender, notice.action, notice.parts = replica, action, parts
+                return notice
+        return _DONE
+
+    def _activate(self, version: int) -> Result:
+        """Forgets the digests of version 1, which nothing can be compared with."""
+        if not self.version < version <= VERSION:
+            return _REFUSED
+        self.version, self.answered = version, self.last
+        self.diverged.clear()
+        for digests in (self.digests, *self.votes.values()):
+            digests.update({index: UNCHECKED for index, d in digests.items() if d != NO_ANSWER})
+        return _DONE
+
+    def _rejoin(self, replica: str, voters: Sequence[str], lost: Sequence[str]) -> Result:
+        sound = [name for name in voters if name not in self.diverged]
+        if replica not in self.diverged or (lost and set(sound) != set(lost)):
+            return _REFUSED  # another one was faster
+        index = self.diverged.pop(replica)
+        for name in lost:
+            self._exclude(name, index)
         return _DONE
 
     def _run_of(self, command: Command) -> _Run:
@@ -234,32 +302,77 @@ class History:
 
     def _note(self, replica: str, report: Report) -> None:
         starts = range(0, len(report.digests), DIGEST_BYTES)
+        others = [name for name in report.voters.split() if name != replica]
         for index, start in enumerate(starts, report.first):
             if replica in self.diverged or index > self.last:
                 return
             digest = report.digests[start : start + DIGEST_BYTES]
             if index > self.agreed:
                 self.votes.setdefault(replica, {})[index] = digest
-            elif differ(digest, self.digests.get(index)):
+                if self.version > 1:
+                    self.answered = max(self.answered, index)
+            elif self._conflict(digest, self.digests.get(index)) and (
+                self.version == 1 or any(name not in self.diverged for name in others)
+            ):  # the last copy that counts has nobody to heal from
                 self._exclude(replica, index)
 
-    def _agree(self, voters: Sequence[str]) -> None:
+    def _agree(self, voters: Sequence[str], overdue: int = 0) -> None:
         """Decides the answers in the order of their requests, as far as the votes allow."""
-        while (digest := self._decide(self.agreed + 1, voters)) is not None:
-            self.agreed += 1
-            self.digests[self.agreed] = digest
+        while (index := self.agreed + 1) <= self.last:
+            cast = {n: self.votes[n][index] for n in voters if index in self.votes.get(n, ())}
+            if self.version == 1:
+                digest = self._decide_in_version_1(index, cast, voters)
+            else:
+                digest = self._decide(index, cast, voters, is_overdue=index <= overdue)
+            if digest is None:
+                if self._is_fatal(index, voters):
+                    self._skip(index)
+                return
+            self.agreed, self.digests[index] = index, digest
             for replica, votes in list(self.votes.items()):
-                if differ(digest, votes.pop(self.agreed, None)):
-                    self._exclude(replica, self.agreed)
+                if self._conflict(digest, votes.pop(index, None)):
+                    self._exclude(replica, index)
 
-    def _decide(self, index: int, voters: Sequence[str]) -> bytes | None:
-        """Returns the answer of a majority, or None while one is possible.
+    def _decide(
+        self, index: int, cast: Mapping[str, bytes], voters: Sequence[str], *, is_overdue: bool
+    ) -> bytes | None:
+        """Returns the answer that counts, or None while missing votes can change it."""
+        if not cast:
+            return None
+        request = self.requests[index]
+        seen = cast.get(request.replica)
+        digest = strongest(cast.values(), seen)
+        missing = [name for name in voters if name not in cast and name not in self.diverged]
+        is_final = not missing or (is_overdue and 2 * len(missing) < len(voters))
+        if may_be_overruled(digest, request.message):
+            if seen is not None and 0 < status_of(seen) < 400:
+                return seen
+            if request.replica in missing and not is_final:
+                return None
+        support = sum(not conflict(digest, vote) for vote in cast.values())
+        return digest if is_final or 2 * support > len(voters) else None
 
-        If all have voted without one, the answer that the client has seen counts.
+    def _is_fatal(self, index: int, voters: Sequence[str]) -> bool:
+        """Returns whether a request crashes a majority of the copies, and may be skipped.
+
+        A write may only if no client can have an answer. It gets a second try, because two
+        applications can die at the same time for another reason.
         """
-        cast = {
-            name: self.votes[name][index] for name in voters if index in self.votes.get(name, ())
-        }
+        is_harmless, is_answered = is_read(self.requests[index].message), index <= self.answered
+        tries = 1 if is_harmless and not is_answered else 2
+        found = (self.crashes.get(name, (0, 0)) for name in voters)
+        count = sum(at == index and crashes >= tries for at, crashes in found)
+        return 2 * count > len(voters) and (is_harmless or not is_answered)
+
+    def _conflict(self, one: bytes, other: bytes | None) -> bool:
+        if self.version == 1:
+            return other is not None and one != other and UNCHECKED not in (one, other)
+        return conflict(one, other)
+
+    def _decide_in_version_1(
+        self, index: int, cast: Mapping[str, bytes], voters: Sequence[str]
+    ) -> bytes | None:
+        """Decides as the logs of that version need it: digests are equal or not."""
         counts = Counter(cast.values())
         if not counts:
             return None
@@ -282,6 +395,9 @@ class _Capture:
     def __init__(self, history: History) -> None:
         self._head: list[Row] = [["history", _FORMAT, *(getattr(history, n) for n in _NUMBERS)]]
         self._head += (["diverged", *item] for item in sorted(history.diverged.items()))
+        if history.version > 1:  # until then, older replicas must be able to read the rows
+            self._head.append(["version", *(getattr(history, n) for n in _LATER_NUMBERS)])
+        self._head += (["crash", name, *at] for name, at in sorted(history.crashes.items()))
         self._parts = [(0, 0, history.snapshot, len(history.snapshot))]
         for run_id, run in history.runs.items():
             self._head.append(["run", run_id, run.replica, run.floor, sorted(run.applied)])
@@ -317,6 +433,10 @@ class _Loading:
         match row:
             case ["history", version, *numbers] if version == _FORMAT:
                 vars(history).update(zip(_NUMBERS, numbers, strict=True))
+            case ["version", *numbers]:
+                vars(history).update(zip(_LATER_NUMBERS, numbers, strict=True))
+            case ["crash", replica, index, count]:
+                history.crashes[replica] = (index, count)
             case ["diverged", replica, index]:
                 history.diverged[replica] = index
             case ["run", run_id, replica, floor, applied]:
@@ -350,6 +470,10 @@ class _Kind(MachineKind[History, Command, Result]):
     """Connects `History` to the engine."""
 
     name = "replicate"
+    command_version = VERSION
+
+    def version_in_use(self, machine: History) -> int:
+        return machine.version
 
     def empty(self) -> History:
         return History()

@@ -7,8 +7,11 @@ header values, and repeat requests.
 from __future__ import annotations
 
 import asyncio
-import hashlib
+import gzip
+import io
+import re
 import time
+import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
@@ -19,7 +22,6 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
 
 from rendezvous_raft.config import Address
-from rendezvous_raft.replicate.machine import DIGEST_BYTES, UNCHECKED
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """An answer is in memory as a whole, because its digest and its key need it."""
@@ -34,6 +36,9 @@ _NOT_PASSED = frozenset(
     b" rendezvous-index rendezvous-time rendezvous-seed rendezvous-read".split()
 )
 _GZIP = b"\x1f\x8b\x08"
+_DEFLATE = re.compile(rb"^content-encoding: *deflate\r$", re.IGNORECASE | re.MULTILINE)
+_VALIDATORS = re.compile(rb"^(?:etag|location|lock-token):.*\n", re.IGNORECASE | re.MULTILINE)
+"""Headers with values that a client sends back in later requests."""
 
 
 class Answer(NamedTuple):
@@ -47,13 +52,24 @@ class Answer(NamedTuple):
     error: str = ""
     """Empty if the answer is the application's."""
 
-    def digest(self) -> bytes:
-        """Returns the digest of status and body, without the time that a gzip header contains."""
-        if self.error:
-            return UNCHECKED
-        digest = hashlib.blake2b(b"%d" % self.status, digest_size=DIGEST_BYTES)
-        digest.update(memoryview(self.body)[8 if self.body.startswith(_GZIP) else 0 :])
-        return digest.digest()
+    @property
+    def is_compressed(self) -> bool:
+        """Whether the body is in the format gzip or deflate."""
+        return self.body.startswith(_GZIP) or bool(_DEFLATE.search(self.headers))
+
+    def content(self, *, with_validators: bool, bytes_max: int = ANSWER_BYTES_MAX) -> bytes:
+        """Returns what the replicas compare: the decompressed body, after some headers.
+
+        A gzip header contains a time, and Django adds random padding to it.
+        """
+        body = self.body
+        with suppress(OSError, EOFError, zlib.error):  # then the bytes themselves are compared
+            if body.startswith(_GZIP):
+                body = gzip.GzipFile(fileobj=io.BytesIO(body)).read(bytes_max)
+            elif self.is_compressed:
+                body = zlib.decompressobj().decompress(body, bytes_max)
+        lines = _VALIDATORS.findall(self.headers) if with_validators else []
+        return b"".join((*lines, body[:bytes_max]))
 
 
 class Refusal(Exception):
@@ -74,8 +90,8 @@ class Unanswered(Exception):
     """The application closed the connection before a whole answer, or did not speak HTTP."""
 
 
-def header_lines(headers: Sequence[tuple[bytes, bytes]], length: int | None) -> bytes:
-    """Returns the end-to-end headers, and `length` as `Content-Length` if that is missing."""
+def end_to_end(headers: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Returns the headers that a proxy passes on."""
     named = {
         token.strip()
         for name, value in headers
@@ -83,12 +99,33 @@ def header_lines(headers: Sequence[tuple[bytes, bytes]], length: int | None) -> 
         for token in value.lower().split(b",")
     }
     dropped = _NOT_PASSED | (named - {b"content-length", b"host"})
-    lines = [
-        b"%b: %b\r\n" % (name, value) for name, value in headers if name.lower() not in dropped
-    ]
+    return [header for header in headers if header[0].lower() not in dropped]
+
+
+def header_lines(headers: Sequence[tuple[bytes, bytes]], length: int | None) -> bytes:
+    """Returns headers as lines, and `length` as `Content-Length` if that is missing."""
+    lines = [b"%b: %b\r\n" % header for header in headers]
     if length is not None and all(name.lower() != b"content-length" for name, _ in headers):
         lines.append(b"Content-Length: %d\r\n" % length)
     return b"".join(lines)
+
+
+def with_client(headers: Sequence[tuple[bytes, bytes]], client: str) -> list[tuple[bytes, bytes]]:
+    """Returns the headers with the client's address at the end of the lists of proxies.
+
+    `Forwarded` is not begun if an earlier proxy has only used `X-Forwarded-For`. An application
+    that prefers it would take that proxy for the client.
+    """
+    names = {name.lower() for name, _ in headers}
+    added = {b"X-Forwarded-For": client}
+    if b"forwarded" in names or b"x-forwarded-for" not in names:
+        added[b"Forwarded"] = f'for="[{client}]"' if ":" in client else f"for={client}"
+    result = list(headers)
+    for name, own in added.items():
+        earlier = [value for found, value in result if found.lower() == name.lower()]
+        result = [header for header in result if header[0].lower() != name.lower()]
+        result.append((name, b", ".join((*filter(None, earlier), own.encode()))))
+    return result
 
 
 def stamped(message: bytes, **numbers: int) -> bytes:
@@ -194,7 +231,7 @@ async def exchange(
             protocol.transport.abort()
     length = None if is_head or head.code in {204, 304} else len(body)
     reason = head.reason.encode(errors="surrogateescape")
-    return Answer(head.code, reason, header_lines(head.raw_headers, length), body)
+    return Answer(head.code, reason, header_lines(end_to_end(head.raw_headers), length), body)
 
 
 async def _connect(address: Address) -> ResponseHandler:

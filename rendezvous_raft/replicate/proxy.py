@@ -17,12 +17,15 @@ from rendezvous_raft import errors
 from rendezvous_raft.config import Address
 from rendezvous_raft.listening import close_server
 from rendezvous_raft.replicate.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
+from rendezvous_raft.replicate.machine import is_read
 from rendezvous_raft.replicate.messages import (
     HEADERS_MAX,
     LINE_BYTES_MAX,
     Answer,
     Refusal,
+    end_to_end,
     header_lines,
+    with_client,
 )
 from rendezvous_raft.server.api.http import listen
 
@@ -30,9 +33,9 @@ if TYPE_CHECKING:
     from aiohttp.abc import AbstractStreamWriter
 
     from rendezvous_raft.replicate.delivery import Delivery
+    from rendezvous_raft.replicate.relay import Relay
     from rendezvous_raft.replicate.settings import ReplicaConfig
 
-READS = frozenset(("GET", "HEAD", "OPTIONS"))
 REQUESTS_MAX = 4_096
 """Requests in progress on one replica."""
 KEYS_MAX = 1_000_000
@@ -48,8 +51,14 @@ class Proxy:
     """Serves `listen_address`. `count` gets the outcome of each request."""
 
     def __init__(
-        self, config: ReplicaConfig, log: Log, delivery: Delivery, count: Callable[[str], None]
+        self,
+        config: ReplicaConfig,
+        log: Log,
+        delivery: Delivery,
+        relay: Relay,
+        count: Callable[[str], None],
     ) -> None:
+        self._relay = relay
         self.is_draining = False
         self._config, self._log, self._delivery, self._count = config, log, delivery, count
         self._in_progress = 0
@@ -96,20 +105,36 @@ class Proxy:
             why = "shutting down" if self.is_draining else "overloaded"
             raise Refusal(503, why.replace(" ", "_"), f"this replica is {why}. {_NOT_EXECUTED}")
         body = await self._body(request)
-        self._delivery.check_serving()
+        is_forwarding = self._relay.is_forwarding
+        if not is_forwarding:
+            self._delivery.check_serving()
         start = f"{request.method} {request.raw_path}".encode(errors="surrogateescape")
         length = len(body) if "Transfer-Encoding" in request.headers else None
-        headers = header_lines(request.raw_headers, length)
+        headers = header_lines(self._headers(request), length)
         message = b"%b HTTP/%d.%d\r\n%b\r\n%b" % (start, *request.version, headers, body)
         is_full = self._log.history.size_bytes >= self._config.history_bytes_max
-        if request.method in READS and (mode != "ordered" or is_full):
-            return await self._read(message, index_min, is_local=mode == "local")
+        if is_read(message) and (mode != "ordered" or is_full) and not is_forwarding:
+            try:
+                return await self._read(message, index_min, is_local=mode == "local")
+            except Refusal:
+                if not self._relay.is_forwarding:
+                    raise
         key = fingerprint = b""
         if given := request.headers.get("Idempotency-Key"):
             owner = request.headers.get("Authorization", "").encode(errors="surrogateescape")
             key = _digest(given.encode(errors="surrogateescape"))
             fingerprint = _digest(b"\n".join((start, owner, body)))
         return await self._order(message, key, fingerprint, is_full=is_full)
+
+    def _headers(self, request: web.BaseRequest) -> list[tuple[bytes, bytes]]:
+        """Returns the headers for the log, with what each copy would take from its own socket."""
+        headers = end_to_end(request.raw_headers)
+        if "Host" not in request.headers:
+            host, port, *_ = request.get_extra_info("sockname") or ("localhost", 80)
+            headers.append((b"Host", str(Address(host, port)).encode()))
+        if self._config.forwarded_headers and request.remote:
+            return with_client(headers, request.remote)
+        return headers
 
     def _read_options(self, request: web.BaseRequest) -> tuple[str, int]:
         mode = request.headers.get("Rendezvous-Read", self._config.reads).lower()
@@ -181,8 +206,7 @@ class Proxy:
         if outcome is not Outcome.DONE:
             raise _unknown("this replica missed the place of the request in the order")
         try:
-            # No `await` may come before this one: only a waiting client gets its answer.
-            answer = await self._delivery.reached(index, 2 * config.app_timeout_s)
+            answer = await self._relay.answer(index, 2 * config.app_timeout_s)
         except TimeoutError:
             why = self._delivery.problem or "the application is too slow"
             return _unknown(f"the request has index {index}, but {why}").answer, index

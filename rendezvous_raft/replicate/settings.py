@@ -54,6 +54,12 @@ class ReplicaConfig(NodeConfig):
     idempotency_ttl_s: Annotated[float, Field(gt=0, le=30 * 86_400)] = 600.0
     unchecked_paths: tuple[UrlPath, ...] = ()
     """Beginnings of the paths whose answers may differ between the replicas."""
+    on_difference: Literal["heal", "stop"] = "heal"
+    """Whether a copy heals when its state differs, or stops at any different answer."""
+    forwarded_headers: bool = True
+    """Whether the client's address is added to `X-Forwarded-For` and `Forwarded`."""
+    check_late_writes: bool = False
+    """Whether the delivery pauses after some answers, to see if the application still writes."""
 
     @model_validator(mode="after")
     def _check_application(self) -> Self:
@@ -90,6 +96,11 @@ class ReplicaConfig(NodeConfig):
     def app_dir(self) -> Path:
         """The working directory of the application."""
         return self.directory / "app"
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether any different answer stops this replica."""
+        return self.on_difference == "stop"
 
     @property
     def has_snapshots(self) -> bool:

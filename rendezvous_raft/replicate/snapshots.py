@@ -30,7 +30,7 @@ _ANSWER_OVERHEAD_BYTES = 400
 
 
 class KeptAnswers:
-    """The answers to requests with an `Idempotency-Key`, until the key expires."""
+    """Answers by the index of their request, each until its key or its time expires."""
 
     def __init__(self) -> None:
         self.by_index: OrderedDict[int, tuple[int, Answer]] = OrderedDict()
@@ -46,7 +46,7 @@ class KeptAnswers:
         self._size_bytes += _size(answer)
 
     def trim(self, now_ms: int) -> None:
-        """Drops the answers whose keys have expired, and the oldest beyond the limit."""
+        """Drops the answers that have expired, and the oldest beyond the limit."""
         while self.by_index and (
             self._size_bytes > ANSWERS_BYTES_MAX or next(iter(self.by_index.values()))[0] < now_ms
         ):
