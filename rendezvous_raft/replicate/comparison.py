@@ -25,6 +25,7 @@ from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
 
 SETTLE_S = 3.0
 """How long a decision waits for the vote of a replica that may be down."""
+VOTE_POLL_S = 0.005
 
 
 class Comparison:
@@ -74,6 +75,28 @@ class Comparison:
         """Keeps the digest of the next request, unless it is already there."""
         if index > self._base + len(self._digests) // DIGEST_BYTES:
             self._digests += digest
+
+    async def has_succeeded_elsewhere(self, index: int) -> bool:
+        """Returns whether the copy whose answer the client gets has accepted a request.
+
+        Blocks until that copy has voted, for at most `SETTLE_S`.
+        """
+        deadline_s = time.monotonic() + SETTLE_S
+        while True:
+            history = self._log.history
+            name = history.requests[index].replica if index in history.requests else ""
+            digest = history.digests.get(index) or history.votes.get(name, {}).get(index)
+            if digest:
+                return 0 < status_of(digest) < 400
+            if name == self._log.replica or time.monotonic() > deadline_s:
+                return False
+            await asyncio.sleep(VOTE_POLL_S)
+
+    async def await_decision(self, index: int) -> None:
+        """Blocks until the answer to a request is decided, for at most `SETTLE_S`."""
+        deadline_s = time.monotonic() + SETTLE_S
+        while self._log.history.agreed < index and time.monotonic() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(VOTE_POLL_S)
 
     def compare(self) -> None:
         """Compares the decided answers, and forgets them once they are reported."""

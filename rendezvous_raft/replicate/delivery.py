@@ -46,6 +46,7 @@ from rendezvous_raft.replicate.messages import (
     Unanswered,
     exchange,
     stamped,
+    unconditional,
 )
 from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
 
@@ -423,18 +424,24 @@ class Delivery:
         if request is None:
             raise Broken(f"request {index} is no longer kept, so the snapshot must be restored")
         answer, digest = await self._execute(index, request)
+        plain = self._without_preconditions(request)
+        if plain and answer.status == 412 and await self._comparison.has_succeeded_elsewhere(index):
+            answer, digest = await self._execute(index, request._replace(message=plain))
         files = self._app.files() if self._is_late_check_due(index, request) else None
-        comparison, now_ms = self._comparison, self._log.history.time_ms
+        comparison, history = self._comparison, self._log.history
+        now_ms = history.time_ms
         if request.key_expires_ms:
             self._answers.add(index, request.key_expires_ms, answer)
         self._recent.add(index, now_ms + RECENT_MS, answer)
         comparison.add(index, digest)
         self._compare()
-        if index == self._crashed_at or conflict(digest, self._log.history.digests.get(index)):
-            # The machine must know this answer before a client does. It then no longer skips the
-            # request, or it makes this replica forward.
+        if plain or index == self._crashed_at or conflict(digest, history.digests.get(index)):
+            # The machine must know this answer before a client does. Then the others follow this
+            # answer, or the request is not skipped, or this replica forwards.
             await comparison.report()
             await self._until(lambda: comparison.reported >= index)
+            if plain and request.replica == self._log.replica:
+                await comparison.await_decision(index)  # a replay follows only a decided answer
             if self._failure:
                 raise Broken(self._failure)
         self.delivered = index
@@ -446,6 +453,16 @@ class Delivery:
             self._late_check_s = time.monotonic() + LATE_CHECK_EVERY_S
             for name, _ in sorted(files.items() ^ self._app.files().items())[:1]:
                 self._differences.note_late_write(index, name)
+
+    def _without_preconditions(self, request: Request) -> bytes | None:
+        """Returns a conditional write as this copy repeats it, if only another one accepts it.
+
+        An `ETag` from a file's time is valid on one copy, and on none after a replay. Status 412
+        says that nothing was executed, so the repetition executes the write once.
+        """
+        if self._config.is_strict or is_read(request.message):
+            return None
+        return unconditional(request.message)
 
     def _is_late_check_due(self, index: int, request: Request) -> bool:
         if not self._config.check_late_writes or self._problem or is_read(request.message):

@@ -35,7 +35,7 @@ CONTEXT_BYTES = 32
 HIDDEN = "***"
 _WORD = re.compile(r"[\w+%~=-]+", re.ASCII)
 _HARMLESS = re.compile(
-    r"[A-Za-z][a-z]{0,15}(?:[A-Z_=-][a-z]{1,15}){0,3}[A-Z=]?|\d{4}-\d\d-\d\dT\d\d"
+    r"[A-Za-z][a-z]{0,15}(?:[A-Z_=-][a-z]{1,15}){0,3}[A-Z=]?|\d{4}-\d\d-\d\d(?:T\d\d)?"
 )
 _NUMBER = re.compile(r"[\d+-]+(?:[a-zA-Z]{1,2})?")
 _SECRET_NAME = re.compile(
@@ -43,6 +43,7 @@ _SECRET_NAME = re.compile(
     r"|(?<![a-z])(?:pin|code|sid)(?![a-z])",
     re.IGNORECASE,
 )
+_AFTER_LABEL = re.compile(r"""["']? ?[:=>]""")
 _NAME_REACH = 80
 """Characters after such a name in which nothing is shown."""
 
@@ -192,7 +193,8 @@ def _excerpt(text: str, at: int) -> str:
         if word.end() > start:
             before = text[max(0, word.start() - _NAME_REACH) : word.start()]
             digits_max = 20 if word.start() <= at <= word.end() else 5
-            is_named = _SECRET_NAME.search(before + "".join(word[0].rpartition("=")[:1]))
+            is_label = word[0].endswith("=") or _AFTER_LABEL.match(text, word.end())
+            is_named = _SECRET_NAME.search(before if is_label else before + word[0])
             is_shown = not is_named and _is_plain(word[0], digits_max)
             pieces += [text[position : word.start()], word[0] if is_shown else HIDDEN]
             position = word.end()

@@ -39,6 +39,7 @@ _GZIP = b"\x1f\x8b\x08"
 _DEFLATE = re.compile(rb"^content-encoding: *deflate\r$", re.IGNORECASE | re.MULTILINE)
 _VALIDATORS = re.compile(rb"^(?:etag|location|lock-token):.*\n", re.IGNORECASE | re.MULTILINE)
 """Headers with values that a client sends back in later requests."""
+_PRECONDITIONS = re.compile(rb"\r\nif-(?:match|unmodified-since):[^\r]*", re.IGNORECASE)
 
 
 class Answer(NamedTuple):
@@ -133,6 +134,13 @@ def stamped(message: bytes, **numbers: int) -> bytes:
     head, _, body = message.partition(b"\r\n\r\n")
     added = "".join(f"\r\nRendezvous-{name.title()}: {value}" for name, value in numbers.items())
     return b"".join((head, added.encode(), b"\r\nConnection: close\r\n\r\n", body))
+
+
+def unconditional(message: bytes) -> bytes | None:
+    """Returns a request without `If-Match` and `If-Unmodified-Since`, or None if it has neither."""
+    end = message.find(b"\r\n\r\n")
+    head, count = _PRECONDITIONS.subn(b"", message[:end])
+    return head + message[end:] if count else None
 
 
 def has_path(message: bytes, beginnings: Iterable[str]) -> bool:

@@ -153,8 +153,8 @@ class Relay:
 
     async def _ask(self, ask: Ask, timeout_s: float) -> dict[str, Any]:
         """Returns the replies that arrive in time, by replica."""
-        members = self._log.engine.status().members
-        replies = _Replies(1 if ask.replica else len(members) - 1)
+        others = (one for one in self._log.engine.status().members if one.name != self._log.replica)
+        replies = _Replies(1 if ask.replica else sum(one.connected for one in others))
         with self._listening(ask, replies), suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 try:

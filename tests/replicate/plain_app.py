@@ -19,6 +19,8 @@ FILE = Path("lines")
 lines = FILE.read_bytes().splitlines() if FILE.exists() else []
 FAULT = Path("../../fault")
 """What only this copy does wrong. A restart keeps the file."""
+TAG = f"tag{random.getrandbits(64)}"
+"""Valid only for this process, like an ETag from a file's time, or a random session."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -33,6 +35,19 @@ class Handler(BaseHTTPRequestHandler):
                 file.write(body + b"\n")
             Path("index").write_text(self.headers["Rendezvous-Index"])
             self.answer(b"%d" % (len(lines) + (fault == "lie")))
+        elif self.path == "/append":  # the status shows the state
+            is_expected = len(lines) == int(self.headers["Lines"])
+            self.append(body, status=201 if is_expected else int(self.headers["Otherwise"]))
+        elif self.path == "/conditional":
+            self.append(body, status=201 if self.headers["If-Match"] in (None, TAG) else 412)
+        elif self.path == "/session":
+            self.append(body, status=201 if self.headers["Cookie"] == TAG else 403)
+        elif self.path == "/tag":
+            self.answer(TAG.encode())
+        elif self.path == "/forget":
+            lines.clear()
+            FILE.unlink()
+            self.answer(b"")
         elif self.path == "/lines":
             self.answer(b"\n".join(lines))
         elif self.path == "/load":
@@ -58,8 +73,15 @@ class Handler(BaseHTTPRequestHandler):
 
     do_GET = do_HEAD = do_POST = do_PUT = do_DELETE = do_OPTIONS = serve  # noqa: N815
 
-    def answer(self, body, *headers):
-        self.send_response(200)
+    def append(self, line, status):
+        if status == 201:
+            lines.append(line)
+            with FILE.open("ab") as file:
+                file.write(line + b"\n")
+        self.answer(b"", status=status)
+
+    def answer(self, body, *headers, status=200):
+        self.send_response(status)
         for header in (*headers, ("Content-Length", len(body))):
             self.send_header(*header)
         self.end_headers()

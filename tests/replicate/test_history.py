@@ -6,22 +6,31 @@ import itertools
 import random
 import tempfile
 import tracemalloc
+import zlib
+from pathlib import Path
 
 import msgpack
 import pytest
 
 from rendezvous_raft.replicate import machine
 from rendezvous_raft.replicate.commands import (
+    Activate,
+    Ask,
     Command,
+    Crash,
+    Heal,
     Order,
     Outcome,
     Part,
+    Rejoin,
     Report,
     Reset,
+    Settle,
     Skip,
     Snapshot,
 )
-from rendezvous_raft.replicate.machine import KIND, NO_ANSWER, UNCHECKED, History, Parts
+from rendezvous_raft.replicate.digests import NO_ANSWER, UNCHECKED, Weight, digest_of, status_of
+from rendezvous_raft.replicate.machine import KIND, History, Parts
 from rendezvous_raft.replication.machines import CodecError
 
 X, Y, Z = (letter * 8 for letter in (b"x", b"y", b"z"))
@@ -111,6 +120,91 @@ def test_only_confirmed_states_become_snapshots_and_only_unconfirmed_requests_ar
     assert [request.message for request in history.requests.values()] == [b"GET", b"", b"GET"]
 
 
+def test_the_log_and_the_snapshots_of_version_1_give_the_states_that_its_release_had():
+    """The file has commands, and the rows that 60db8ccb captured after each 60 of them."""
+    golden = Path(__file__).parents[1] / "golden" / "replicate-v1.msgpack.z"
+    history, steps = History(), msgpack.unpackb(zlib.decompress(golden.read_bytes()))
+    for commands, expected in steps:
+        for command in commands:
+            history.apply(KIND.decode_command(msgpack.unpackb(command, use_list=False)))
+        assert rows(history) == expected
+        history = KIND.load(expected)
+    assert (len(steps), KIND.version_in_use(history)) == (4, 1)
+    assert do(history, Heal()).outcome is Outcome.REFUSED
+    requests = dict(history.requests)
+    do(history, Activate(2))
+    assert (KIND.load(rows(history)).version, history.requests) == (2, requests)
+    assert set(history.digests.values()) <= {UNCHECKED, NO_ANSWER}
+
+
+def voted(message, statuses, weight=Weight.STATUS):
+    """Returns a history in which b has accepted a request, and all contents differ."""
+    history = History()
+    do(history, Activate(2))
+    do(history, order(message), "b")
+    for replica, status in statuses:
+        do(history, Report(1, digest_of(status, weight, replica.encode()), "a b c"), replica)
+    return history
+
+
+@pytest.mark.parametrize(
+    ("message", "statuses", "agreed", "diverged"),
+    [
+        (b"PUT /", (201, 201, 201), 201, ""),
+        (b"PUT /", (201, 201, 409), 201, "c"),
+        (b"PUT /", (201, 500, 201), 201, "b"),
+        (b"PUT /", (404, 204, 404), 204, "ac"),  # only b knows the id that it has made up
+        (b"PUT /", (404, 404, 204), 404, "c"),
+        (b"MKCOL /", (405, 201, 405), 405, "b"),  # b has lost the directory
+        (b"PUT /\r\nIf-None-Match: *", (412, 201, 412), 412, "b"),
+        (b"PUT /", (200, 201, 202), 201, "ac"),
+    ],
+)
+def test_only_the_status_of_a_write_shows_another_state(message, statuses, agreed, diverged):
+    for reports in itertools.permutations(zip("abc", statuses, strict=True)):
+        history = voted(message, reports)
+        assert (status_of(history.digests[1]), sorted(history.diverged)) == (agreed, list(diverged))
+
+
+def test_two_survivors_decide_a_read_at_once_and_a_disputed_write_when_it_is_overdue():
+    read = voted(b"GET /", [("a", 200), ("b", 304)], Weight.NONE)
+    assert (read.agreed, read.diverged) == (1, {})
+    write = voted(b"PUT /", [("a", 200), ("b", 201)])
+    assert (write.agreed, write.is_disputed) == (0, True)
+    alone = voted(b"PUT /", [("a", 200)])
+    for history in (write, alone):
+        do(history, Settle(1, "a b c"))
+    assert (write.agreed, write.diverged, alone.agreed) == (1, {"a": 1}, 0)
+
+
+def test_a_restart_does_not_heal_and_only_one_copy_takes_over():
+    history = voted(b"PUT /", [("a", 404), ("b", 204), ("c", 404)])
+    do(history, Reset(), "a")
+    assert sorted(history.diverged) == ["a", "c"]
+    outcomes = [do(history, Rejoin("a b c", "b"), replica).outcome for replica in "ac"]
+    assert (outcomes, sorted(history.diverged)) == ([Outcome.DONE, Outcome.REFUSED], ["b", "c"])
+    do(history, Report(1, digest_of(404, Weight.STATUS, b""), "a b c"), "a")
+    assert "a" not in history.diverged
+
+
+@pytest.mark.parametrize(
+    ("message", "answers", "crashes", "skipped"),
+    [
+        (b"GET /", [], "aa", 0),
+        (b"GET /", [], "ab", 1),
+        (b"PUT /", [], "abca", 0),
+        (b"PUT /", [], "abab", 1),
+        (b"PUT /", [("c", 200)], "abcabc", 0),  # a client may have that answer
+    ],
+)
+def test_a_request_that_crashes_a_majority_is_skipped(message, answers, crashes, skipped):
+    history = voted(message, answers)
+    for replica in crashes:
+        do(history, Reset(), replica)
+        do(history, Crash(1, "a b c"), replica)
+    assert history.skipped == history.agreed == skipped
+
+
 def test_memory_stays_flat_with_snapshots(monkeypatch):
     monkeypatch.setattr(machine, "SLACK_BYTES", 50_000)
     history, used = History(), []
@@ -140,6 +234,9 @@ def test_any_commands_give_the_same_state_with_and_without_snapshots(seed, monke
                 Part(rng.randint(0, 1), rng.randbytes(3)),
                 *[Report(near, b"".join(rng.choices([X, X, X, Y, b"?"], k=3)), "a b c")] * 2,
                 rng.choice([Snapshot(near), Skip(near), Reset()]),
+                rng.choice([Settle(near, "a b c"), Crash(near, "a b c"), Heal(), Ask(near, "b")]),
+                Rejoin("a b c", rng.choice(["", "", "a"])) if number < 500 else Activate(2),
+                Rejoin("a b c", rng.choice(["", "", "a"])),
             ]
         )
         replica, floor = rng.choice("abc"), number // 2 - 3

@@ -178,8 +178,8 @@ async def test_an_application_that_does_not_answer_in_time_is_restarted(tmp_path
         assert only.lines == [b"a", b"b"]
 
 
-async def test_replicas_that_answer_differently_stop_serving(tmp_path):
-    async with running(tmp_path) as (a, b, c):
+async def test_strict_replicas_that_answer_differently_stop_serving(tmp_path):
+    async with running(tmp_path, on_difference="stop") as (a, b, c):
         c.fault("lie")
         await insert(a, b"a")
         await until(lambda: "diverged: its answer to request 1 (POST /insert)" in c.problem)
@@ -189,6 +189,7 @@ async def test_replicas_that_answer_differently_stop_serving(tmp_path):
         await until(lambda: "diverged" in c.problem)
         c.fault("")
         await kill_application(c)
+        await until(lambda: not c.state["diverged"])
         assert await c.metric("diverged") == 0
 
         assert (await b.call("GET /random?secret")).status == 200
@@ -197,7 +198,7 @@ async def test_replicas_that_answer_differently_stop_serving(tmp_path):
 
 
 async def test_an_operator_skips_a_request_that_crashes_every_replica(tmp_path):
-    async with running(tmp_path) as replicas:
+    async with running(tmp_path, on_difference="stop") as replicas:
         a, b, _ = replicas
         await insert(a, b"a")
         await until(lambda: b.state["agreed_index"] == 1)

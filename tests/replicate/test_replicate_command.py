@@ -20,7 +20,7 @@ from rendezvous_raft.cli.replicate import replicate
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.inputs import VARIABLES
-from rendezvous_raft.replicate.application import located
+from rendezvous_raft.replicate.application import filled, located
 from rendezvous_raft.replicate.dev import DevReplicas
 from rendezvous_raft.replicate.settings import ReplicaConfig
 
@@ -88,8 +88,9 @@ async def test_dev_survives_a_killed_interceptor(tmp_path):
             async with rendezvous("cluster", "digest", "--endpoints", endpoints) as digest:
                 assert await digest.wait() == 0
             assert (await call(c, "GET /random")).status == 200
-            await line_with(dev.stderr, "diverged")
+            await line_with(dev.stderr, "GET /random: the answers differ")
         dev.terminate()
+        assert "only reads or replays" in await line_with(dev.stderr, "Verdict:")
         assert (await dev.stdout.read(), await dev.wait()) == (b"", 0)
         pids = [pid for home in homes for pid in (home / "pids").read_text().split()]
         await until(lambda: all(map(is_dead, pids)))
@@ -170,6 +171,51 @@ def test_scripts_are_found_from_the_working_directory_and_data_is_not(tmp_path, 
         *(str(tmp_path / name) for name in ("server", "app.py")),
         *("./data.db", "gone.py", "x" * 9_999),
     ]
+
+
+def test_port_and_directory_are_filled_in_and_other_braces_stay():
+    command = ["a:{port}", "{directory}/{port}", "${port}", "{{port}}", '{"a": {other}}']
+    assert filled(command, port=7, directory=Path("/{port}")) == [
+        *("a:7", "/{port}/7", "${port}", "{port}", '{"a": {other}}')
+    ]
+
+
+LATE = """
+import pathlib, sys, time, fastapi, uvicorn
+app = fastapi.FastAPI()
+
+def commit():
+    yield
+    for number in range(100):
+        pathlib.Path("notes").write_text(str(number))
+        time.sleep(0.005)
+
+@app.post("/notes")
+def add(_=fastapi.Depends(commit, scope=sys.argv[2])):
+    return "stored"
+
+uvicorn.run(app, port=int(sys.argv[1]))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize(
+    ("scope", "texts"),
+    [
+        ("request", ["POST /notes: work after the answer", 'scope="function"', "did not behave"]),
+        ("function", ["Verdict: the application behaved deterministically in 1 request."]),
+    ],
+)
+async def test_the_verdict_names_work_after_the_answer_and_its_remedy_helps(scope, texts):
+    flags = ("--dev", "2", "--base-port", "0", "--json")
+    command = (sys.executable, "-c", LATE, "{port}", scope)
+    async with rendezvous("replicate", *flags, "--", *command) as dev:
+        url = json.loads(await dev.stdout.readline())["replicas"][0]["url"]
+        assert (await call(url.removeprefix("http://"), "POST /notes")).status == 200
+        dev.terminate()
+        output = (await dev.stderr.read()).decode()
+    assert [text for text in texts if text not in output] == [], output
 
 
 def test_every_setting_has_a_flag_a_variable_and_a_row_in_the_reference():

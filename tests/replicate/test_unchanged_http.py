@@ -18,6 +18,7 @@ from rendezvous_raft.replicate import messages, proxy
 
 pytestmark = pytest.mark.slow
 
+CLIENT = b"X-Forwarded-For: 127.0.0.1\r\nForwarded: for=127.0.0.1\r\n"
 ADDED = rb"Rendezvous-Index: \d+\r\nRendezvous-Time: \d+\r\nRendezvous-Seed: \d+\r\n"
 BINARY = bytes(range(256)) + b"\r\n\r\n0\r\n\r\n"
 ZIPPED = gzip.compress(b"text" * 100, mtime=0)
@@ -30,8 +31,8 @@ def sized(body):
 def as_sent(echo):
     """Returns what the application got, without the headers that every delivery has."""
     message, count = re.subn(ADDED + rb"Connection: close\r\n", b"", echo, count=1)
-    assert count == 1, echo[:200]
-    return message
+    assert (count, message.count(CLIENT)) == (1, 1), echo[:200]
+    return message.replace(CLIENT, b"")
 
 
 async def connect(replica):
@@ -61,7 +62,7 @@ async def test_requests_arrive_unchanged(replica, seed):
     same = [
         *(b"GET %b HTTP/1.1\r\nHost: app\r\n\r\n" % target for target in targets),
         b"OPTIONS * HTTP/1.1\r\nHost: app\r\n\r\n",
-        b"GET /old HTTP/1.0\r\n\r\n",
+        b"GET /old HTTP/1.0\r\nHost: app\r\n\r\n",
         b"POST /none HTTP/1.1\r\nHost: app\r\n\r\n",
         b"GET / HTTP/1.1\r\nhOST: app\r\nA: 1\r\nB: \r\na: 2\r\nA: 1\r\nC: ros\xe9\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: app\r\nCookie: " + b"c" * 20_000 + b"\r\nCookie: d\r\n\r\n",
@@ -84,6 +85,22 @@ async def test_requests_arrive_unchanged(replica, seed):
         assert as_sent((await send(replica.address, message)).body) == post + sized(body)
     many = await send(replica.address, post + b"A: 1\r\n" * 200 + b"\r\n")
     assert many.head.startswith(b"HTTP/1.1 431 Too many headers")  # from the application
+
+
+async def test_the_log_has_the_host_and_the_address_of_the_client(replica):
+    old = await send(replica.address, b"GET / HTTP/1.0\r\n\r\n")
+    assert as_sent(old.body) == b"GET / HTTP/1.0\r\nHost: %b\r\n\r\n" % replica.address.encode()
+    hidden = await replica.call("GET /", Connection="X-Forwarded-For", X_Forwarded_For="a")
+    assert CLIENT in hidden.body
+    proxied = (await replica.call("GET /", x_forwarded_for="a, b")).body
+    assert b"X-Forwarded-For: a, b, 127.0.0.1\r\n" in proxied
+    assert b"Forwarded: " not in proxied
+    assert messages.with_client([(b"forwarded", b"for=a"), (b"Forwarded", b"for=b")], "::1") == [
+        (b"X-Forwarded-For", b"::1"),
+        (b"Forwarded", b'for=a, for=b, for="[::1]"'),
+    ]
+    vars(replica.config)["forwarded_headers"] = False
+    assert b"Forwarded" not in (await replica.call("GET /")).body
 
 
 async def test_answers_arrive_unchanged(replica):
