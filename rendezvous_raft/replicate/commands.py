@@ -14,7 +14,7 @@ import msgpack
 
 from rendezvous_raft import errors
 from rendezvous_raft.replication.machines import CodecError
-from rendezvous_raft.types import Standing
+from rendezvous_raft.types import Role, Standing
 
 if TYPE_CHECKING:
     from rendezvous_raft.consensus import Replicator
@@ -137,6 +137,7 @@ Action: TypeAlias = (Order | Part | Snapshot | Report | Reset | Skip) | (
 )
 _ACTIONS: tuple[Callable[..., Action], ...] = get_args(Action)
 """The position is the code of an action in the log."""
+_BEFORE_VERSION_2 = frozenset((Order, Snapshot, Report, Reset, Skip, Activate))
 _TYPES = [(int, str, int, int, int, int, *get_type_hints(action).values()) for action in _ACTIONS]
 
 
@@ -217,7 +218,8 @@ class Log:
     @property
     def differs_at(self) -> int:
         """The request at which the state of the local copy has proved different, or 0."""
-        return self.history.diverged.get(self.replica, 0)
+        history = self.history
+        return history.diverged.get(self.replica, 0) if history.version >= VERSION else 0
 
     @property
     def voters(self) -> str:
@@ -226,13 +228,18 @@ class Log:
         return " ".join(one.name for one in members if one.standing is Standing.VOTER)
 
     async def activate(self) -> None:
-        """Turns on the newest version of the commands, once all members know it."""
-        if self.history.version < VERSION <= self.engine.status().command_version:
+        """Turns on the newest version of the commands, if this leader sees that all know it."""
+        if self.history.version >= VERSION:
+            return
+        status = self.engine.status()
+        if status.role is Role.LEADER and status.command_version >= VERSION:
             with suppress(errors.RendezvousError):  # the caller tries again
                 await self.propose(Activate(VERSION))
 
     async def propose(self, action: Action, parts: Iterable[bytes] = ()) -> Result:
         """Proposes the parts one by one, then the action. Errors as in `Replicator.propose`."""
+        if self.history.version < VERSION and type(action) not in _BEFORE_VERSION_2:
+            raise errors.Unavailable("not all replicas know this command; upgrade them")
         number = self._number = self._number + 1
         self._pending[number] = None
         try:

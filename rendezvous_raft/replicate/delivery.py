@@ -121,7 +121,7 @@ class Delivery:
         self._spare = Spare()
         self._skipped = 0
         self._crashed_at = 0
-        self._worker_ended_at = -1
+        self._worker_ended_at = -math.inf
         self._replaces_workers = False
         """Whether the server ends its workers as a routine, and the files have their state."""
         self._healings, self._healed_s = 0, 0.0
@@ -708,7 +708,8 @@ class Delivery:
                 finally:
                     self._is_saving = False
             # Others may restore only a state whose answers a majority has confirmed.
-            await self._until(lambda: min(self._comparison.reported, self.compared) >= index)
+            comparison = self._comparison
+            await self._until(lambda: min(comparison.reported, self._log.history.agreed) >= index)
             if index > self._log.history.snapshot_index:
                 await self._log.propose(Snapshot(index), snapshots.parts_of(file))
 

@@ -52,7 +52,7 @@ class Kind(enum.StrEnum):
     """Where a difference has appeared."""
 
     READ = "read"
-    """In the answer to GET, HEAD or OPTIONS."""
+    """In the answer to a safe method, such as GET."""
     REPLAY = "replay"
     BODY = "body"
     """In the content of the answer to a write."""

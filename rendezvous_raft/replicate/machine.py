@@ -52,6 +52,7 @@ SLACK_BYTES = 8 * 1024 * 1024
 """Requests that stay although a snapshot covers them, for replicas that are slightly behind."""
 RUNS_MAX = 256
 """Processes whose commands are recognised as duplicates. The one that was silent longest leaves."""
+_SAFE_METHODS = (b"GET ", b"HEAD ", b"OPTIONS ", b"PROPFIND ", b"REPORT ", b"SEARCH ", b"QUERY ")
 _FORMAT = 1
 _NUMBERS = ("revision", "time_ms", "first", "last", "agreed", "skipped", "snapshot_index")
 _LATER_NUMBERS = ("version", "answered", "snapshot_wanted")
@@ -119,8 +120,8 @@ class _Run:
 
 
 def is_read(message: bytes) -> bool:
-    """Returns whether the method of a request promises to change nothing."""
-    return message.startswith((b"GET ", b"HEAD ", b"OPTIONS "))
+    """Returns whether the method of a request is registered as safe: it changes no data."""
+    return message.startswith(_SAFE_METHODS)
 
 
 class History:

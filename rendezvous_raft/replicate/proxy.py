@@ -17,7 +17,6 @@ from rendezvous_raft import errors
 from rendezvous_raft.config import Address
 from rendezvous_raft.listening import close_server
 from rendezvous_raft.replicate.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
-from rendezvous_raft.replicate.machine import is_read
 from rendezvous_raft.replicate.messages import (
     HEADERS_MAX,
     LINE_BYTES_MAX,
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.replicate.relay import Relay
     from rendezvous_raft.replicate.settings import ReplicaConfig
 
+READS = frozenset(("GET", "HEAD", "OPTIONS"))
 REQUESTS_MAX = 4_096
 """Requests in progress on one replica."""
 KEYS_MAX = 1_000_000
@@ -113,7 +113,7 @@ class Proxy:
         headers = header_lines(self._headers(request), length)
         message = b"%b HTTP/%d.%d\r\n%b\r\n%b" % (start, *request.version, headers, body)
         is_full = self._log.history.size_bytes >= self._config.history_bytes_max
-        if is_read(message) and (mode != "ordered" or is_full) and not is_forwarding:
+        if request.method in READS and (mode != "ordered" or is_full) and not is_forwarding:
             try:
                 return await self._read(message, index_min, is_local=mode == "local")
             except Refusal:

@@ -56,6 +56,7 @@ class Relay:
         """By replica: `_calls` when it was last heard, and whether it served."""
         self._is_called = False
         self._asked: dict[tuple[int, bool], list[_Replies]] = {}
+        self._telling: set[Ask] = set()
         self._tasks: asyncio.TaskGroup | None = None
 
     @property
@@ -110,7 +111,9 @@ class Relay:
                 case Present():
                     self._present[sender] = (self._calls, action.serves)
                 case Ask() if not is_own and action.replica in {"", self._log.replica}:
-                    self._tasks.create_task(self._tell(action))
+                    if action not in self._telling:  # a large answer outlasts `ASK_AGAIN_S`
+                        self._telling.add(action)
+                        self._tasks.create_task(self._tell(action))
                 case Tell() if not is_own:
                     for replies in self._asked.get((action.request, action.is_sample), ()):
                         replies.add(sender, b"".join((*notice.parts, action.end)))
@@ -183,20 +186,24 @@ class Relay:
                 del self._asked[key]
 
     async def _tell(self, ask: Ask) -> None:
+        try:
+            with suppress(TimeoutError, errors.RendezvousError):  # the question is repeated
+                if content := await self._reply_to(ask):
+                    starts = range(0, len(content), PART_BYTES)
+                    parts = (content[at : at + PART_BYTES] for at in starts[:-1])
+                    tell = Tell(ask.request, not ask.replica, content[starts[-1] :])
+                    await self._log.propose(tell, parts)
+        finally:
+            self._telling.remove(ask)
+
+    async def _reply_to(self, ask: Ask) -> bytes | None:
         delivery, is_sample = self._delivery, not ask.replica
         if delivery.problem and not (is_sample and delivery.kept(ask.request)):
-            return  # this also ignores the old questions in the log after a restart
-        with suppress(TimeoutError, errors.RendezvousError):  # the question is repeated
-            answer = await delivery.reached(ask.request, ASK_AGAIN_S)
-            if is_sample:
-                content = packed(answer and await asyncio.to_thread(delivery.sample_of, answer))
-            elif self._log.differs_at:
-                return
-            else:
-                content = packed(answer)
-            starts = range(0, len(content), PART_BYTES)
-            parts = (content[at : at + PART_BYTES] for at in starts[:-1])
-            await self._log.propose(Tell(ask.request, is_sample, content[starts[-1] :]), parts)
+            return None  # this also ignores the old questions in the log after a restart
+        answer = await delivery.reached(ask.request, 2 * self._config.app_timeout_s)
+        if is_sample:
+            return packed(answer and delivery.sample_of(answer))
+        return None if self._log.differs_at else packed(answer)
 
 
 class _Replies:

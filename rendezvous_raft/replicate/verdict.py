@@ -24,7 +24,7 @@ _MEANINGS = {
     " that. The next request, or a snapshot, can miss an acknowledged write. Commit before the"
     ' answer: in FastAPI, give each dependency with yield Depends(..., scope="function"), and keep'
     " writes out of BackgroundTasks.",
-    Kind.BODY: "Requests that may write got different content. If the application stores what"
+    Kind.BODY: "Writes got different content. If the application stores what"
     " differs, such as an id or a token, it is valid on one copy only, and you can lose it with a"
     " machine. Derive it from the headers Rendezvous-Seed and Rendezvous-Time.",
     Kind.READ: "Reads got different answers. That is harmless for a time or a port in a page; list"
@@ -80,7 +80,7 @@ class Verdict:
             for example in list(examples.values())[:SHOWN_MAX]:
                 lines += (f"  {line}" for line in _described(example))
         if found.keys() - {Kind.READ, Kind.REPLAY}:
-            verdict = "the application did not behave deterministically in requests that may write."
+            verdict = "the application did not behave deterministically in its writes."
         elif found:
             verdict = (
                 "the application did not behave deterministically, but only reads or replays showed"

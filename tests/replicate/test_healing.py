@@ -8,7 +8,8 @@ import json
 import pytest
 from replicas import call, running, until
 
-from rendezvous_raft.replicate import comparison, delivery, machine, relay
+from rendezvous_raft import errors
+from rendezvous_raft.replicate import commands, comparison, delivery, machine, relay
 
 pytestmark = pytest.mark.slow
 
@@ -167,6 +168,8 @@ async def test_the_new_commands_wait_for_the_last_member(tmp_path, monkeypatch):
         await asyncio.gather(*(one.call("GET /random") for one in replicas))
         await until(lambda: replicas[0].state["agreed_index"] == 3)
         assert [(one.state["command_version"], one.problem) for one in replicas] == [(1, "")] * 3
+        with pytest.raises(errors.Unavailable):  # an older member would halt at it
+            await replicas[0].server.node._log.propose(commands.RollCall())
         monkeypatch.setattr(machine.KIND, "command_version", 2)
         for one in replicas:
             await one.restart()

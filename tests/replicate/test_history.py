@@ -192,6 +192,7 @@ def test_a_restart_does_not_heal_and_only_one_copy_takes_over():
     [
         (b"GET /", [], "aa", 0),
         (b"GET /", [], "ab", 1),
+        (b"REPORT /", [], "ab", 1),
         (b"PUT /", [], "abca", 0),
         (b"PUT /", [], "abab", 1),
         (b"PUT /", [("c", 200)], "abcabc", 0),  # a client may have that answer

@@ -121,6 +121,11 @@ async def test_radicale_as_in_the_guide_survives_a_killed_leader(tmp_path):
                 acknowledged.append(name.encode())
                 sync = await until_answered(address, "REPORT /ann/work/", SYNC, **USER)
                 assert sync.status == 207
+                token = re.search(rb"<sync-token>.*</sync-token>", sync.body)[0]
+                again = SYNC.replace(b"<sync-token/>", token)  # the other copies refuse it
+                assert (
+                    await until_answered(address, "REPORT /ann/work/", again, **USER)
+                ).status == 207
 
         await write(leader, "ab")
         traffic = asyncio.gather(write(survivors[0], "cdefg"), write(survivors[1], "hijkl"))
@@ -130,4 +135,6 @@ async def test_radicale_as_in_the_guide_survives_a_killed_leader(tmp_path):
         for address in survivors:
             calendar = (await until_answered(address, "GET /ann/work/", **USER)).body
             assert sorted(re.findall(rb"UID:(\w+)", calendar)) == sorted(acknowledged)
+            status = await fetch_status(addresses[address].http_address)
+            assert status["application"]["diverged"] == {}
         assert len(acknowledged) == 12
