@@ -14,13 +14,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+from typing import Any, Self, cast
 
 from rendezvous_raft.devcluster.node_process import (
     POLL_INTERVAL_S,
     NodeFailed,
     NodeProcess,
     fetch_readiness,
+    fetch_status,
 )
 from rendezvous_raft.replicate.application import CANNOT_START, located, reserve_port
 
@@ -49,6 +50,11 @@ class DevReplica:
     data_dir: Path
     app_dir: Path
     process: NodeProcess
+
+    async def fetch_state(self) -> dict[str, Any]:
+        """Returns what the replica says about its application; nothing if it does not answer."""
+        status = await fetch_status(self.http_address)
+        return cast("dict[str, Any]", status.get("application", {}))
 
 
 class DevReplicas:

@@ -7,14 +7,14 @@ import json
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
-from rendezvous_raft.devcluster.node_process import POLL_INTERVAL_S, fetch_status
 from rendezvous_raft.replicate.dev import DevReplica
 from rendezvous_raft.replicate.differences import EXAMPLES_MAX, FILE_NAME, Example, Kind
 
 COMPLETE_S = 5.0
 """How long the verdict waits for the comparison of the last answers."""
+POLL_S = 0.05
 SHOWN_MAX = 3
 """Examples of each kind in the verdict."""
 _MEANINGS = {
@@ -50,8 +50,7 @@ class Verdict:
         """Asks the replicas, and returns the lines that describe new examples."""
         lines = []
         for replica in self._replicas:
-            status = await fetch_status(replica.http_address)
-            state = self.states[replica.url] = cast("dict[str, Any]", status.get("application", {}))
+            state = self.states[replica.url] = await replica.fetch_state()
             if state.get("command_version", 1) > 1:
                 compared = max(self._compared.get(replica.url, 0), state["compared_index"])
                 self._compared[replica.url] = compared
@@ -66,7 +65,7 @@ class Verdict:
         deadline_s = time.monotonic() + COMPLETE_S
         await self.collect()
         while self._is_incomplete() and time.monotonic() < deadline_s:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(POLL_S)
             await self.collect()
 
     def lines(self) -> list[str]:

@@ -75,7 +75,7 @@ async def _acceptor(root: int, address: Address, may_wait: Callable[[], bool]) -
             await asyncio.sleep(PROBE_PAUSE_S)
             state, inode = await asyncio.to_thread(_server_side, *ports)
             if state == _DEFERRED:
-                writer.write(b"\r\n")  # servers ignore an empty line before a request
+                writer.write(b"\r")  # begins an empty line, which may precede a request
             elif state != _ESTABLISHED:
                 break
             elif inode != "0":  # a connection gets its inode when it is accepted
