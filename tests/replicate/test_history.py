@@ -130,9 +130,9 @@ def test_the_log_and_the_snapshots_of_version_1_give_the_states_that_its_release
         assert rows(history) == expected
         history = KIND.load(expected)
     assert (len(steps), KIND.version_in_use(history)) == (4, 1)
-    assert do(history, Heal()).outcome is Outcome.REFUSED
+    assert do(history, Heal(), "n").outcome is Outcome.REFUSED  # the log has no numbers of n
     requests = dict(history.requests)
-    do(history, Activate(2))
+    do(history, Activate(2), "n")
     assert (KIND.load(rows(history)).version, history.requests) == (2, requests)
     assert set(history.digests.values()) <= {UNCHECKED, NO_ANSWER}
 
