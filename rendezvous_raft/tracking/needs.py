@@ -346,11 +346,13 @@ def _is_late(error: RendezvousError) -> bool:
 
 def _sort(branches: Sequence[BranchDescription], region: str, answer: Answer) -> None:
     """Adds the branches that a node has described to its answer."""
+    writers = {one.branch_id: one.writer for one in branches}
     for branch in branches:
         kind, colon, rest = branch.locator.partition(b":")
         text = rest.decode(errors="replace")
         if kind + colon == WITHDRAWN:
-            answer.withdrawn.add(text)
+            if writers.get(text, "") in ("", branch.writer):  # any client can register a notice
+                answer.withdrawn.add(text)
             continue
         is_for_region = not region or any(one.region in (region, "") for one in branch.regions)
         if kind + colon in (BESIDE, COUNTED):

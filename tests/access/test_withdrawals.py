@@ -9,15 +9,19 @@ from secured import DAY, until
 from test_close_rights import BOTH, Lag, is_untouched, parked
 from test_gateway_roles import sdk, start_gateway
 
-from rendezvous_raft import CloseSpec, PermissionDenied
+from rendezvous_raft import CloseSpec, PermissionDenied, RendezvousContext, use_context
+from rendezvous_raft.context import current_session
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,
     WRITERS_VERSION,
 )
+from rendezvous_raft.instrument import Rule
+from rendezvous_raft.markers import BESIDE, WITHDRAWN
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
+from rendezvous_raft.tracking.needs import Asked, Cluster, Needs
 
 
 def register(client, branch_id="b", **options):
@@ -63,6 +67,19 @@ async def test_a_withdrawal_that_awaits_the_registration_is_judged_too(secured):
     with pytest.raises(PermissionDenied):
         await close
     assert is_untouched(secured, "b")
+
+
+@pytest.mark.parametrize("caller", ["client", "client-2"])
+async def test_instrumented_reads_believe_only_the_notice_of_the_writer(secured, caller):
+    await secured.start()
+    writer = await secured.sdk("client")
+    await register(writer, locator=BESIDE + b"origin")
+    await register(await secured.sdk(caller), "notice", monitored=False, locator=WITHDRAWN + b"b")
+    with use_context(RendezvousContext("r")):
+        cluster = Cluster(writer, is_async=True)
+        needs = Needs(current_session(), Rule(service="posts", regions=BOTH), cluster, Asked())
+        await needs.ask(20, is_blocked=False)
+        assert list(needs.wanted(in_snapshot=False)) == ([] if caller == "client" else ["b"])
 
 
 async def test_with_an_older_member_no_writer_is_stored_and_the_node_warns(secured, monkeypatch):
