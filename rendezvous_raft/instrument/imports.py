@@ -10,10 +10,10 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from copy import copy
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any, cast
 
 Callback = Callable[[], object]
 OWN = "rendezvous_raft."
@@ -28,6 +28,28 @@ class _Thread(threading.local):
     def __init__(self) -> None:
         self.due: list[Callback] = []
         """The callbacks that wait for the end of these imports."""
+
+
+class _Loader:
+    """Stands in for the loader of another finder until its module runs.
+
+    That loader stays as it is: modules in a zip file share one, and those of monitoring agents
+    cannot be copied.
+    """
+
+    def __init__(self, loader: Any, execute: Callable[[ModuleType], None]) -> None:
+        self._loader, self._execute = loader, execute
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        """See `importlib.abc.Loader`."""
+        if module.__spec__ is not None and cast("object", module.__spec__.loader) is self:
+            module.__spec__.loader = self._loader
+        if cast("object", module.__loader__) is self:
+            module.__loader__ = self._loader
+        self._execute(module)
 
 
 class _Watcher(MetaPathFinder):
@@ -76,8 +98,7 @@ class _Watcher(MetaPathFinder):
             while due and not self._thread.depth:
                 due.pop(0)()
 
-        spec.loader = copy(spec.loader)  # modules in a zip file share theirs
-        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
+        spec.loader = cast("Any", _Loader(spec.loader, execute_and_call))
         return spec
 
 

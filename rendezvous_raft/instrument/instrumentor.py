@@ -323,7 +323,15 @@ class LibraryPatcher(Patcher):
 def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
     module, _, path = place.partition(":")
     owner, _, name = path.rpartition(".")
-    return resolve_name(f"{module}:{owner}"), name, hook
+    found = resolve_name(f"{module}:{owner}")
+    # A monitoring agent may have put its own subclass in the place of the library's class.
+    package = module.partition(".")[0]
+    own = (one for one in getattr(found, "__mro__", ()) if _package_of(one) == package)
+    return found if name in vars(found) else next(own, found), name, hook
+
+
+def _package_of(kind: type) -> str:
+    return kind.__module__.partition(".")[0]
 
 
 def _check_version(name: str, version_min: str) -> None:

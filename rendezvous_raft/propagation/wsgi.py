@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextvars import Context, copy_context
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.context import CONTEXT_HEADER, DropHook, use_session
@@ -78,14 +79,22 @@ class ContextMiddleware:
             environ[IN_REQUEST] = True
         with use_session(call.session):
             context = copy_context()
+        file_wrapper, files = environ.get("wsgi.file_wrapper"), list[object]()
+        if callable(file_wrapper) and not isinstance(file_wrapper, type):
+            environ["wsgi.file_wrapper"] = partial(_wrap_file, file_wrapper, files)
         body = context.run(self._app, environ, start_with_context)
         # Servers treat these bodies in a special way, and nothing is computed while they are sent.
-        file_wrapper = environ.get("wsgi.file_wrapper")
-        if isinstance(body, list | tuple):
+        if isinstance(body, list | tuple) or any(body is one for one in files):
             return body
         if isinstance(file_wrapper, type) and isinstance(body, file_wrapper):
             return body
         return _Body(body, context)
+
+
+def _wrap_file(wrapper: Callable[..., object], files: list[object], *arguments: Any) -> object:
+    """Notes the result of a file wrapper that has no class, such as that of uWSGI."""
+    files.append(wrapper(*arguments))
+    return files[-1]
 
 
 class _Body:

@@ -173,6 +173,14 @@ def test_dropped_contexts_are_counted_if_the_application_has_prometheus_client(
     assert dropped() == 0, "the counter of before must not break the application"
 
 
+def test_a_file_wrapper_may_be_a_function():
+    """A stand-in for that of uWSGI, which returns the file and later looks for the same object."""
+    file, environ = BytesIO(b"x"), {"wsgi.file_wrapper": lambda file, size=0: file}
+    setup_testing_defaults(environ)
+    app = ContextMiddleware(lambda environ, _: environ["wsgi.file_wrapper"](file, 4096))
+    assert app(environ, lambda *_: None) is file
+
+
 def test_servers_recognise_files_and_lists() -> None:
     """They send a file without reading it, and know the length of a list."""
     environ: dict[str, object] = {"wsgi.file_wrapper": FileWrapper}

@@ -168,7 +168,10 @@ class State:
     def _note_details(
         self, statement: Statement, error: BaseException | None, *, is_new: bool
     ) -> None:
-        self.is_pristine = self.is_open and is_new and statement.steps[-1] is Step.BEGIN
+        steps = statement.steps
+        # In PostgreSQL, the statements before a BEGIN in one call join its transaction.
+        is_first = self._is_mysql or len(steps) == 1 or steps[-2] in _ENDS
+        self.is_pristine = self.is_open and is_new and is_first and steps[-1] is Step.BEGIN
         self.is_pristine &= "xa" not in statement.words
         if self.is_open and self.takes_snapshot(statement):
             self.note_snapshot()

@@ -7,10 +7,12 @@ in environments without Rendezvous.
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
+from typing import Any
 
 
 def run_hidden_module() -> None:
@@ -19,6 +21,27 @@ def run_hidden_module() -> None:
     spec = PathFinder.find_spec(__name__, [entry for entry in sys.path if Path(entry) != here])
     if spec is not None and spec.loader is not None:
         spec.loader.exec_module(module_from_spec(spec))
+
+
+def stay_first() -> None:
+    """Keeps this module from being hidden in the processes that follow.
+
+    Python imports only the first module of this name. The launchers of monitoring agents put
+    theirs first on the `PYTHONPATH`, and then replace their process with the application.
+    """
+    here, execv = str(Path(__file__).parent), os.execv
+
+    def reorder() -> None:
+        entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        if here in entries[1:]:
+            os.environ["PYTHONPATH"] = os.pathsep.join(sorted(entries, key=lambda one: one != here))
+
+    def reorder_and_execute(*arguments: Any) -> Any:
+        reorder()
+        return execv(*arguments)
+
+    reorder()
+    vars(os)["execv"] = reorder_and_execute
 
 
 def instrument() -> None:
@@ -35,4 +58,5 @@ def instrument() -> None:
 try:
     run_hidden_module()
 finally:
+    stay_first()
     instrument()

@@ -12,7 +12,7 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from functools import lru_cache, partial
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 
 import redis.asyncio
 from redis.asyncio.retry import Retry
@@ -155,6 +155,7 @@ class RedisProbe:
             except (RedisError, OSError, TimeoutError) as error:
                 raise _fault(f"{endpoint.name}: SCAN", error) from error
             start = len(self._prefix.encode())
+            keys = cast("list[bytes]", keys)
             yield [
                 _marker(key[start:], value)
                 for key, value in zip(keys, values, strict=True)
@@ -268,9 +269,10 @@ class _Server:
         try:
             # With several keys, EXISTS returns only how many of them exist, but not which.
             keys = counters.keys_to_read(branch_ids, self._prefix)
-            values = dict(zip(keys, await self.client.mget(keys), strict=True))
+            found = cast("list[bytes | None]", await self.client.mget(keys))
         except (RedisError, OSError, TimeoutError) as error:
             raise _fault(self.name, error) from error
+        values = dict(zip(keys, found, strict=True))
         return frozenset(map(BranchId, counters.visible(branch_ids, self._prefix, values)))
 
     async def close(self) -> None:

@@ -59,6 +59,20 @@ def replicate_origin(rig):
     rig.servers.replicate()
 
 
+@using(["psycopg", "psycopg2"])
+@pytest.mark.parametrize("text", ["{}; BEGIN", "BEGIN; COMMIT; {}; BEGIN", "BEGIN; {}"])
+def test_a_look_keeps_a_setting_that_came_with_the_begin(rig, text):
+    rig.instrument(standalone=True)
+    reader = rig.connect("us")
+    with request():
+        rig.connect().execute(INSERT)
+        rig.servers.replicate()
+        reader.execute(text.format("SET application_name = 'blue'"))
+        assert reader.execute("SELECT current_setting('application_name') FROM items") == [
+            ("blue",)
+        ]
+
+
 @using(DRIVERS)
 def test_a_message_waits_for_its_write_without_a_node(rig):
     rig.instrument(standalone=True)
