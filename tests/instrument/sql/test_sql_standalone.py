@@ -234,6 +234,14 @@ def test_sqlalchemy_reads_the_primary_while_its_replica_is_late(rig, is_in_drive
     assert moved_reads()["shop"] == before + 2
 
 
+@using(["postgresql+psycopg"])
+def test_an_engine_makes_its_first_connection_after_a_write(rig):
+    rig.instrument(standalone=True, when_late="primary", is_in_driver=True)
+    with request():
+        rig.connect().execute(INSERT)
+        assert rig.connect("us").execute(READ) == ROWS
+
+
 @pytest.mark.parametrize(
     "setting",
     [

@@ -58,6 +58,8 @@ def _execute(
 
 
 def _can_move(connection: Any, options: Any) -> bool:
+    if not hasattr(connection.dialect, "default_isolation_level"):
+        return False  # The engine is still setting up its first connection.
     # The adapter of asyncpg begins its transaction later, so its driver does not know the level.
     chosen = connection.get_execution_options().get("isolation_level")
     level = str(chosen or connection.default_isolation_level).upper()
