@@ -1,0 +1,411 @@
+"""Random lives of requests whose reads look for markers, standalone and with a cluster.
+
+No read precedes its data unless it is counted, and visible data is read. The judge knows only the
+datastore and the steps. It allows one gap: a write that is lost, or still open, an hour after it
+began.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import textwrap
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+from visibility_deployment import RULES, Deployment, Work, released
+from visibility_world import DAY, HOUR, MINUTE
+
+from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
+from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.limits import CONTEXT_BRANCHES_MAX
+from rendezvous_raft.tracking import needs, origins, reads, writes
+
+pytestmark = pytest.mark.slow
+
+STANDALONE, CLUSTER = ("standalone",) * 3, ("cluster",) * 3
+MIXED = ("cluster", "standalone", "cluster")
+STALE, BLOCKED, MISLED = "a stale read", "visible data is not read", "another shard is read"
+SHORT_S, LONG_S = 0.03, 60
+"""The timeouts of reads. Monitors look for old branches only every 30 s."""
+JUDGED = Counter()
+
+picks = st.integers(0, 3)
+hosts = st.integers(0, 2)
+shards = st.sampled_from([0, 0, 1])
+services = st.sampled_from(["shop", "shop", "shop", "media"])
+endings = st.sampled_from(["commit", "commit", "roll back", "doubt"])
+rarely = st.sampled_from([False, False, False, True])
+skews = st.sampled_from([0, -50, 50, -2 * HOUR, 2 * HOUR])
+
+
+@dataclass
+class Past:
+    """What happened before a call or a message, according to the steps."""
+
+    writes: list = field(default_factory=list)
+    cookie: list = field(default_factory=list)
+    """The writes of earlier requests of the browser."""
+    is_vague: bool = False
+    """Whether a released SDK or the size of the context may have removed the origin of a write."""
+
+    def __add__(self, other):
+        return Past(
+            list(dict.fromkeys(self.writes + other.writes)),
+            list(dict.fromkeys(self.cookie + other.cookie)),
+            self.is_vague or other.is_vague,
+        )
+
+
+@dataclass(eq=False)
+class Step:
+    work: Work
+    past: Past
+    caller: Step | None = None
+    is_behind_released: bool = False
+    own: list = field(default_factory=list)
+
+
+class Markers(RuleBasedStateMachine):
+    deployments = (STANDALONE, STANDALONE, MIXED, CLUSTER)
+
+    def __init__(self):
+        super().__init__()
+        self.loop, self.patch = VirtualLoop(), pytest.MonkeyPatch()
+        self.steps, self.messages = [], []
+        self.cookie, self.browsed, self.pages = "", Past(), 0
+        self.is_cluster_sure = True
+        """Whether the cluster has had no outage, and has dropped no request."""
+        self.world = None
+
+    def run(self, function, *arguments, **options):
+        async def call():
+            result = function(*arguments, **options)
+            return await result if inspect.isawaitable(result) else result
+
+        return self.loop.run_until_complete(call())
+
+    def fault(self, kind, detail):
+        raise AssertionError(f"{kind}: {detail}")
+
+    def step(self, pick):
+        return self.steps[-1 - pick % len(self.steps)]
+
+    @initialize(data=st.data(), has_names=st.booleans(), skews_s=st.tuples(skews, skews, skews))
+    def deploy(self, data, has_names, skews_s):
+        kinds = data.draw(st.sampled_from(self.deployments))
+        self.world = Deployment(self.patch, has_names=has_names)
+        self.processes = self.run(self.world.start, kinds, skews_s)
+        self.open_page(0)
+
+    # Contexts
+
+    def open_page(self, host):
+        work = self.run(self.world.visit, self.processes[host], self.cookie)
+        self.steps.append(Step(work, Past([], self.browsed.writes, self.browsed.is_vague)))
+        self.page = self.steps[-1]
+
+    @precondition(lambda self: self.pages < 3)  # a cookie has room for only a few requests
+    @rule(host=hosts)
+    def redirect(self, host):
+        if cookie := self.run(self.world.cookie_of, self.page.work):
+            past, self.cookie, self.pages = self.page.past, cookie, self.pages + 1
+            is_full = len(self.world.transactions) > CONTEXT_BRANCHES_MAX
+            self.browsed = Past(past.writes + past.cookie * (not is_full), [], past.is_vague)
+        self.open_page(host)
+
+    @rule(pick=picks, is_released=rarely)
+    def send(self, pick, is_released):
+        step = self.step(pick)
+        headers = self.run(self.world.send, step.work)
+        past = step.past + Past(is_vague=is_released)
+        if past.is_vague:
+            past.cookie = []  # only the service that gets the cookie has all of it
+        self.messages.append((released(headers) if is_released else headers, past))
+
+    @precondition(lambda self: self.messages)
+    @rule(pick=picks, host=hosts)
+    def consume(self, pick, host):
+        headers, past = self.messages[-1 - pick % len(self.messages)]
+        self.steps.append(Step(self.world.receive(self.processes[host], headers), past + Past()))
+
+    @rule(pick=picks, host=hosts, is_released=rarely)
+    def call(self, pick, host, is_released):
+        caller = self.step(pick)
+        self.send(pick, is_released)
+        self.consume(0, host)
+        self.steps[-1].caller, self.steps[-1].is_behind_released = caller, is_released
+
+    @precondition(lambda self: any(step.caller for step in self.steps))
+    @rule()
+    def respond(self):
+        callee = [step for step in self.steps if step.caller][-1]
+        caller, callee.caller = callee.caller, None
+        self.world.respond(callee.work, caller.work, is_released=callee.is_behind_released)
+        caller.past += callee.past
+        self.steps.remove(caller)
+        self.steps.append(caller)
+
+    # Writes
+
+    @rule(pick=picks, shard=shards, service=services)
+    def begin(self, pick, shard, service):
+        step = self.step(pick)
+        transaction = self.run(self.world.begin, step.work, self.world.shards[shard], service)
+        step.past += Past([transaction])
+        step.own.append(transaction)
+
+    @precondition(lambda self: self.world.open_writes)
+    @rule(pick=picks, how=endings)
+    def end(self, pick, how):
+        transactions = list(self.world.open_writes)
+        self.run(self.world.end, transactions[-1 - pick % len(transactions)], how)
+
+    @rule(pick=picks, shard=shards, service=services, how=endings, is_overtaken=st.booleans())
+    def write(self, pick, shard, service, how, is_overtaken):
+        self.begin(pick, shard, service)
+        if is_overtaken:
+            self.send(pick, is_released=False)
+        self.end(0, how)
+
+    @precondition(lambda self: len(self.world.transactions) < CONTEXT_BRANCHES_MAX)
+    @rule(pick=picks, shard=shards, count=st.sampled_from([CONTEXT_BRANCHES_MAX, 70]))
+    def write_in_parallel(self, pick, shard, count):
+        for _ in range(count):
+            self.begin(pick, shard, "media")
+        for _ in range(count):
+            self.end(0, "commit")
+        self.step(pick).past.is_vague = True
+
+    # The datastore and the cluster
+
+    @rule(shard=shards, count=st.sampled_from([None, 1]))
+    def replicate(self, shard, count):
+        self.world.shards[shard].replicate(count)
+
+    @rule(shard=shards)
+    def fail_over(self, shard):
+        self.world.shards[shard].fail_over()
+
+    @rule(seconds=st.sampled_from([20 * MINUTE, 70 * MINUTE, 3 * DAY]))
+    def delete_markers_later(self, seconds):
+        self.is_cluster_sure = False
+        self.world.clock.skipped_s += seconds
+        self.run(advance, 0.1)
+        for shard in self.world.shards:
+            self.run(self.world.delete_markers, shard)
+
+    @precondition(lambda self: self.world.queued)
+    @rule()
+    def register(self):
+        self.run(self.world.register)
+
+    @precondition(lambda self: self.world.has_cluster)
+    @rule()
+    def stop_or_start_cluster(self):
+        self.world.is_down, self.is_cluster_sure = not self.world.is_down, False
+
+    # Reads
+
+    @rule(
+        pick=picks,
+        shard=shards,
+        service=services,
+        how=st.sampled_from(["replica", "primary", "move", "proceed", "catch up"]),
+    )
+    def read(self, pick, shard, service, how):
+        step, shard = self.step(pick), self.world.shards[shard]
+        server = shard.primary if how == "primary" else shard.replica
+        needed = [
+            one
+            for one in step.past.writes + step.past.cookie
+            if one.shard is shard and one.service == service
+            if not (one.state == "open" and one in step.own)
+        ]
+        expected = self.expected(step, needed, on_primary=how in {"primary", "move"})
+        options = {"when_late": "primary"} if how == "move" else {}
+        options |= {"on_timeout": "proceed"} if how == "proceed" else {}
+        chosen = replace(RULES[service], timeout=LONG_S if expected else SHORT_S, **options)
+        arrival = self.run(self.world.replicate_soon, shard) if how == "catch up" else None
+        server, result = self.run(self.world.query, step.work, server, chosen)
+        if arrival:
+            arrival.cancel()
+        lacking = [one for one in needed if one not in server.data and one.state != "rolled back"]
+        JUDGED.update([result.partition("(")[0]] + ["guarded"] * bool(needed))
+        if server.shard is not shard:
+            self.fault(MISLED, result)
+        if result == "read" and not all(one.is_in_gap for one in lacking):
+            self.fault(STALE, lacking)
+        if expected and result not in expected:
+            self.fault(BLOCKED, result)
+
+    def expected(self, step, needed, *, on_primary):
+        """Returns the results that a read may have if it must go ahead, or else none."""
+        world = self.world
+        in_transit = {entry[0] for shard in world.shards for entry in shard.in_transit}
+
+        def are_visible(transactions, late):
+            return not any(
+                one.state == "open" or one.is_lost or one in late for one in transactions
+            )
+
+        if step.work.process.client is None:
+            is_due = not step.past.is_vague and are_visible(
+                needed, () if on_primary else in_transit
+            )
+            return {"read"} if is_due else set()
+        # A node also knows the writes of services that ran in parallel.
+        is_helped = self.is_cluster_sure and not world.queued
+        is_named = not step.past.is_vague
+        is_small = len(world.transactions) <= CONTEXT_BRANCHES_MAX
+        is_due = are_visible(world.transactions, in_transit) and (
+            (is_helped and is_small) or (is_named and world.is_down)
+        )
+        return {"read", "counted"} if is_due else set()
+
+    def teardown(self):
+        try:
+            if self.world is not None:
+                self.read_everything()
+        finally:
+            if self.world is not None:
+                self.run(self.world.stop)
+            self.loop.run_until_complete(self.loop.shutdown_asyncgens())
+            self.loop.close()
+            self.patch.undo()
+
+    def read_everything(self):
+        """Lets other processes read what the last steps know, with the lag and without it."""
+        for pick in reversed(range(min(2, len(self.steps)))):
+            self.send(pick, is_released=False)
+        for how in ("move", "replica", "replica after the end"):
+            if how == "replica after the end":
+                while self.world.open_writes:
+                    self.end(0, "roll back")
+                self.run(self.world.register)
+                for shard in self.world.shards:
+                    shard.replicate()
+            for pick in range(min(3, len(self.messages))):
+                self.consume(pick, 1 + pick % 2)
+                for shard in (0, 1):
+                    self.read(0, shard, "shop", how)
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    logging.disable(logging.ERROR)  # each counted read warns
+    yield
+    logging.disable(logging.NOTSET)
+
+
+def test_no_read_precedes_its_data_and_visible_data_is_read():
+    JUDGED.clear()
+    examples = max(50, settings().max_examples // 2)
+    search = settings(max_examples=examples, stateful_step_count=30, phases=[Phase.generate])
+    run_state_machine_as_test(Markers, settings=search)
+    assert min(JUDGED[one] for one in ("guarded", "read", "DeadlineExceeded")) > 0
+
+
+# Planted faults
+
+FAULTS = {
+    "a write replaces markers that its server lacks": (
+        STALE, writes.Write, "add", "if self._is_here(", "if True or self._is_here("),
+    "a rollback leaves no marker": (
+        BLOCKED, writes.Write, "rolled_back", "!= self._exports", "< self._exports"),
+    "an id has the time of its writer": (
+        STALE, writes.ServerClock, "now_ms", "if self._offset_ms is None", "if True"),
+    "a reader ignores the horizon": (
+        BLOCKED, origins.Origin, "explain", "(missing, latest_horizon)", "(missing, '')"),
+    "a late replica is taken for another shard": (
+        STALE, origins.Origin, "_compare", "if kind != self.kind", "if True"),
+    "the ids from a released SDK are ignored": (
+        STALE, needs.Needs, "wanted", "elif self._has_unnamed", "elif False"),
+    "a read moves to any primary": (
+        MISLED, reads.Reader, "has_markers", "assert session is not None", "return True"),
+    "a response is ignored": (
+        STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_the_machine_finds_a_planted_fault(name, monkeypatch):
+    wanted, owner, method, right, wrong = FAULTS[name]
+    function, changed = getattr(owner, method), {}
+    source = textwrap.dedent(inspect.getsource(function))
+    assert source.count(right) == 1
+    exec(source.replace(right, wrong), function.__globals__, changed)  # noqa: S102
+    monkeypatch.setattr(owner, method, changed[method])
+
+    class Faulty(Markers):
+        deployments = (STANDALONE,)
+
+        def fault(self, kind, detail):
+            assert kind != wanted, kind
+
+    search = settings(
+        max_examples=1_000,
+        stateful_step_count=20,
+        derandomize=True,
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+    )
+    with pytest.raises(AssertionError, match=wanted):
+        run_state_machine_as_test(Faulty, settings=search)
+
+
+# The size of a context
+
+MARKERS_MAX = writes.UNREPLACED_MAX + 2
+"""For each shard: those that do not pay for a look, the latest, and one without the origin note."""
+moves = st.tuples(
+    st.sampled_from(["write", "call", "message", "redirect"]), shards, st.sampled_from([1, 2, 20])
+)
+
+
+async def largest_context(pattern, kinds, patch):
+    """Repeats a pattern of sequential writes. Returns the most markers that a context has named."""
+    world = Deployment(patch)
+    processes, sizes = await world.start(kinds), []
+    work, cookie = world.visit(processes[0]), ""
+    page = work
+    try:
+        for turn, (move, shard, count) in enumerate(
+            pattern * (3 * MARKERS_MAX // len(pattern) + 1)
+        ):
+            other, writer = processes[turn % len(processes)], work
+            if move == "redirect":
+                cookie = world.cookie_of(page) or cookie
+                page = work = writer = world.visit(other, cookie)
+            elif move != "write":
+                writer = world.receive(other, world.send(work))
+            for _ in range(count):
+                world.end(await world.begin(writer, world.shards[shard]))
+            if move == "call":
+                world.respond(writer, work)
+            else:
+                work = writer
+            context = RendezvousContext.from_headers(world.send(work))
+            sizes += [len(context.lineage.markers), len(context.unacknowledged)]
+            assert not context.lineage.unnamed
+    finally:
+        await world.stop()
+    return max(sizes)
+
+
+@settings(max_examples=25)
+@given(st.lists(moves, min_size=1, max_size=3), st.sampled_from([STANDALONE, MIXED]))
+def test_a_context_does_not_grow_with_sequential_writes(pattern, kinds):
+    with pytest.MonkeyPatch.context() as patch:
+        largest = run_virtual(largest_context(pattern, kinds, patch))
+    assert largest <= MARKERS_MAX * len({shard for _, shard, _ in pattern})
