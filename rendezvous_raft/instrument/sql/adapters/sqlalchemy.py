@@ -21,6 +21,7 @@ from rendezvous_raft.instrument.instrumentor import Hook
 from rendezvous_raft.instrument.sql import primary
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import Link
+from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import run_now
 
 _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
@@ -29,15 +30,26 @@ _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields the hooks."""
-    yield Engine, "__init__", _note_engine
-    yield Engine, "connect", _note_engine  # it may be older than the instrumentation
+    yield Engine, "__init__", _create
+    yield Engine, "connect", _connect  # it may be older than the instrumentation
     yield Connection, "_execute_context", _execute
 
 
-def _note_engine(_: object, original: Hook, engine: Any, /, *arguments: Any, **options: Any) -> Any:
-    result = original(engine, *arguments, **options)
-    _engines[getattr(engine, "_proxied", engine)] = None
-    return result
+def _create(_: object, original: Hook, engine: Any, /, *arguments: Any, **options: Any) -> None:
+    original(engine, *arguments, **options)
+    _note(engine)
+
+
+def _connect(_: object, original: Hook, engine: Any, /, *arguments: Any, **options: Any) -> Any:
+    _note(getattr(engine, "_proxied", engine))
+    return original(engine, *arguments, **options)
+
+
+def _note(engine: Any) -> None:
+    if engine not in _engines:
+        _engines[engine] = None
+        # The queries with which a dialect sets itself up must neither wait nor move.
+        engine.dialect.initialize = suppress()(engine.dialect.initialize)
 
 
 def _execute(
@@ -65,8 +77,6 @@ def _execute(
 
 
 def _can_move(connection: Any, options: Any) -> bool:
-    if not hasattr(connection.dialect, "default_isolation_level"):
-        return False  # The engine is still setting up its first connection.
     # The adapter of asyncpg begins its transaction later, so its driver does not know the level.
     chosen = connection.get_execution_options().get("isolation_level")
     level = str(chosen or connection.default_isolation_level).upper()
