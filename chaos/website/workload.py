@@ -27,6 +27,8 @@ from chaos.faults.processes import kill
 from chaos.history import WEBSITE, Failed, Outcome, Read, Written
 from chaos.nodes import READY_TIMEOUT_S, NotRecovered
 from chaos.stage import NODES, Fault, Stage, Turn, evidence
+from rendezvous_raft.admin.rules import plan_rules
+from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.devcluster.cluster import monitor_command
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeProcess
@@ -47,7 +49,7 @@ PATIENCE_S = Reception().cookie_timeout
 RESPONSE_TIMEOUT_S = 90.0
 FINAL_READS_AT_ONCE = 4
 PROOF_VISITS = 4
-HERE = Path(__file__).parent
+APP = Path(__file__).with_name("app.py")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,16 +155,19 @@ class WebsiteWorkload:
             probes={region: store.probe_settings(region) for region in store.regions},
         )
         settings.write_text(text, encoding="utf-8")
-        run = (sys.executable, "-m", "rendezvous_raft", "run", sys.executable, str(HERE / "app.py"))
-        urls = [store.url(region) for region in store.regions]
-        rules = {"RENDEZVOUS_AUTO_RULES": str(HERE / "rules.toml")}
+        run = (sys.executable, "-m", "rendezvous_raft", "run", sys.executable, str(APP))
+        servers = [Server(store.name, region, store.url(region)) for region in store.regions]
+        file = logs / "rules.toml"
+        plan = plan_rules(file, servers, standalone=False, service=WEBSITE)  # as `init` does
+        file.write_text(plan.addition, encoding="utf-8")
+        rules = {"RENDEZVOUS_AUTO_RULES": str(file)}
+        cluster = {"RENDEZVOUS_ENDPOINTS": ",".join(endpoints), "RENDEZVOUS_REGION": REGION}
         environments = {
             STANDALONE: rules | {"RENDEZVOUS_STANDALONE": "true"},
-            CLUSTER: rules
-            | {"RENDEZVOUS_ENDPOINTS": ",".join(endpoints), "RENDEZVOUS_REGION": REGION},
+            CLUSTER: rules | cluster,
         }
         for name, port in ports.items():
-            application = (*run, str(port), str(os.getpid()), *urls)
+            application = (*run, str(port), str(os.getpid()), *(one.url for one in servers))
             self._processes[name] = NodeProcess(
                 name=name,
                 command=application if name in MODES else monitor_command(settings),

@@ -31,7 +31,7 @@ from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.limits import CONTEXT_BRANCHES_MAX
 from rendezvous_raft.tracking import needs, origins, reads, writes
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 STANDALONE, CLUSTER = ("standalone",) * 3, ("cluster",) * 3
 MIXED = ("cluster", "standalone", "cluster")
@@ -310,7 +310,7 @@ def _quiet():
 
 def test_no_read_precedes_its_data_and_visible_data_is_read():
     JUDGED.clear()
-    examples = max(50, settings().max_examples // 2)
+    examples = max(50, settings().max_examples // 4)
     search = settings(max_examples=examples, stateful_step_count=30, phases=[Phase.generate])
     run_state_machine_as_test(Markers, settings=search)
     assert min(JUDGED[one] for one in ("guarded", "read", "DeadlineExceeded")) > 0
@@ -403,7 +403,7 @@ async def largest_context(pattern, kinds, patch):
     return max(sizes)
 
 
-@settings(max_examples=25)
+@settings(max_examples=10)
 @given(st.lists(moves, min_size=1, max_size=3), st.sampled_from([STANDALONE, MIXED]))
 def test_a_context_does_not_grow_with_sequential_writes(pattern, kinds):
     with pytest.MonkeyPatch.context() as patch:

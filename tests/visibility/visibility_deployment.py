@@ -117,7 +117,7 @@ class Process:
         self.reader = reads.Reader(self.client and object(), self.client)
 
     def connection(self, server):
-        return self.idle.setdefault(server, Witness(server.identity))
+        return self.idle.setdefault(server, Witness(server.identity, lasts=True))
 
 
 @dataclass(eq=False)
