@@ -156,7 +156,7 @@ class WebsiteWorkload:
         )
         settings.write_text(text, encoding="utf-8")
         run = (sys.executable, "-m", "rendezvous_raft", "run", sys.executable, str(APP))
-        servers = [Server(store.name, region, store.url(region)) for region in store.regions]
+        servers = [Server(kind=store.name, region=one, url=store.url(one)) for one in store.regions]
         file = logs / "rules.toml"
         plan = plan_rules(file, servers, standalone=False, service=WEBSITE)  # as `init` does
         file.write_text(plan.addition, encoding="utf-8")

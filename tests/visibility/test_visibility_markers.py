@@ -121,7 +121,8 @@ class Markers(RuleBasedStateMachine):
         if cookie := self.run(self.world.cookie_of, self.page.work):
             past, self.cookie, self.pages = self.page.past, cookie, self.pages + 1
             is_full = len(self.world.transactions) > CONTEXT_BRANCHES_MAX
-            self.browsed = Past(past.writes + past.cookie * (not is_full), [], past.is_vague)
+            older = [] if is_full else past.cookie  # the cookie may or may not have kept them
+            self.browsed = Past(past.writes + older, [], past.is_vague or is_full)
         self.open_page(host)
 
     @rule(pick=picks, is_released=rarely)
