@@ -233,10 +233,11 @@ def routes() -> Items:
 def metrics() -> Items:
     """Lists the metrics of the programs and of applications."""
     registry = _module("server.build").Metrics.create(names_max=1).registry
-    _module("monitor.metrics").MonitorMetrics(registry)
+    of_monitor = type(registry)()  # a monitor has some of the metrics that a node has
+    _module("monitor.metrics").MonitorMetrics(of_monitor)
     if _has("propagation"):
         _module("propagation.calls").dropped_contexts()
-    registries = [registry]
+    registries = [of_monitor, registry]
     if _has_shards_and_replicas():
         _module("client.evidence").prometheus_counter()
         _module("observability.metrics").ReplicaMetrics(registry)

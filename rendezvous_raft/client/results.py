@@ -13,9 +13,13 @@ import datetime as dt
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, Verdict, WaitOutcome
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,6 +230,10 @@ class BranchDescription:
     verdict: Verdict | None = None
     """Whether the branch blocks a wait with the given scope, and if not, why. None: the call had no
     scope, or the node is newer than this client and gave a reason that it does not know."""
+    writer: str = ""
+    """Name of the client that registered it. Empty: the cluster has not recorded that."""
+    ended_by: tuple[str, ...] = ()
+    """Names of those who have closed it in some region, apart from its monitors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -435,6 +443,8 @@ class ClusterDescription:
     """The regions in which the node wants the leader, the best first. Empty: in any."""
     preferred_leader_notes: tuple[str, ...] = ()
     """What is wrong with these regions, and why the leader is not in a better one."""
+    security: SecurityStatus | None = None
+    """How the node is protected, and when certificates expire. None: the node does not say."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from rendezvous_raft.node.calls import (
     SubscriptionKey,
     WaitQuery,
 )
+from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.fields import check_count, check_name, check_names
 from rendezvous_raft.server.api.rpcs import MALFORMED, WAIT_MARGIN_S, Rpc
 from rendezvous_raft.server.compat import bids, refusals
@@ -188,6 +189,7 @@ class Words23Service:
             self._prefix,
             tuple(branches),
             bids.command_id_of(call, place),
+            writer_of(call),
         )
         with refusals.unknown_request_is_invalid():
             result, at = await self._node.register_numbered(
@@ -277,7 +279,7 @@ class Words23Service:
             )
             answer = await self._node.wait(query, deadline_s=call.deadline_s)
         return pb.WaitRequestResponse(
-            prevented_inconsistency=answer.prevented,
+            prevented_inconsistency=answer.was_released,
             timed_out=answer.outcome is WaitOutcome.TIMED_OUT,
         )
 
@@ -323,7 +325,7 @@ class Words23Service:
         self, _request: pb.Empty, _call: Call
     ) -> pb.GetNumPreventedInconsistenciesResponse:
         """Returns how many waits this node has blocked and then released, since it started."""
-        count = self._node.inconsistencies_prevented
+        count = self._node.waits_released
         return pb.GetNumPreventedInconsistenciesResponse(inconsistencies=count)
 
     async def subscribe_branches(self, request: pb.SubscribeBranchesMessage, call: Call) -> None:
@@ -342,6 +344,7 @@ class Words23Service:
             async for batch in batches:
                 for event in batch:
                     if isinstance(event, BranchIsOpen):
+                        await self._node.turn_for_message()
                         bid = bid_of(event.branch_id, event.request_id)
                         await call.write(pb.SubscribeBranchesResponse(bid=bid))
         finally:
