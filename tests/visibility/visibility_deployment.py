@@ -79,6 +79,8 @@ class Shard:
     def __init__(self, name):
         self.name = name
         """Empty: its servers share no name, as in MySQL."""
+        self.place = name and f"{name}/app"
+        """What the locator of a branch says of it."""
         self.replica = Server(self)
         self.in_transit = []
         self._promote()
@@ -260,7 +262,7 @@ class Deployment(World):
                 origin,
                 witness=witness,
                 ulid=writes.ServerClock(self.clock.wall_ms()).ulid,
-                locator=BESIDE + f"{shard.name}/app".encode(),
+                locator=BESIDE + shard.place.encode(),
             )
             write.add([rule])
         transaction = Transaction(shard, service, self.monotonic(), branch_id=write.markers[0][1])
@@ -306,7 +308,7 @@ class Deployment(World):
         process, chosen = work.process, [server]
 
         def source(of, **more):
-            origin, witness = f"{of.shard.name}/app", process.connection(of)
+            origin, witness = of.shard.place, process.connection(of)
             return Source("db:5432/app", of.look, lambda: origin, None, witness, of.explain, **more)
 
         async def move(rule, branch_ids):
