@@ -30,11 +30,11 @@ def create_app(primary_url: str, replica_url: str) -> Flask:
     )
 
     @app.post("/posts/<key>")
-    def write(key: str) -> object:
+    def write(key: str) -> tuple[bytes, int]:
         with primary.begin() as connection:
             connection.execute(text("INSERT INTO posts VALUES (:key, '')"), {"key": key})
         if not (url := request.args.get("call")):
-            return {}
+            return b"{}", 200
         response = requests.get(url, timeout=CALL_TIMEOUT_S)
         return response.content, response.status_code
 
