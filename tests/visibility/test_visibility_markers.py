@@ -337,9 +337,13 @@ FAULTS = {
     "a response is ignored": (
         STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
 }  # fmt: skip
+RARE = {"a write replaces markers that its server lacks", "a reader ignores the horizon"}
+"""These take the longest to show."""
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=[pytest.mark.long] * (one in RARE)) for one in FAULTS]
+)
 def test_the_machine_finds_a_planted_fault(name, monkeypatch):
     wanted, owner, method, right, wrong = FAULTS[name]
     function, changed = getattr(owner, method), {}
