@@ -1,7 +1,10 @@
-"""The whole path of a post, with Rendezvous and with the same job built on etcd.
+"""The whole path of a post: with the cluster, standalone, unprotected, and built on etcd.
 
 A writer stores a post in a Redis primary and notifies a reader. The reader waits until the post is
 visible, reads it from the replica, and tells the writer. Each part is a process.
+
+Standalone, redis-py is instrumented, and the read waits on its own connection. Without protection,
+the reader reads at once, so some of its reads may be stale.
 
 With etcd, the writer puts a key for each region. A monitor in each region watches these keys, looks
 into Redis, and deletes them in batches. The reader waits until the key of its region is gone.
@@ -39,11 +42,13 @@ from rendezvous_raft.bench.local_cluster import (
 )
 from rendezvous_raft.bench.report import Panel, Report, ratio
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.context import RendezvousContext, use_context
+from rendezvous_raft.context import RendezvousContext, use_context, use_session
 from rendezvous_raft.devcluster.cluster import MonitorSettings
 from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.stores.redis import RedisServer, connect
 from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole
@@ -62,6 +67,9 @@ Authorization = Literal["off", "enforce"] | None
 
 class StaleRead(Exception):
     """The replica did not have a post although the wait for it had succeeded."""
+
+
+_STALE = f"{StaleRead.__name__} in the reader"
 
 
 class _Application:
@@ -139,6 +147,10 @@ class _Application:
         tally.errors |= {f"{name} in the reader": failures.count(name) for name in set(failures)}
         return tally
 
+    async def _set(self, key: str) -> None:
+        async with self._connection:
+            await self._store.set(key, BODY)
+
     async def _get(self, key: str) -> object:
         async with self._connection:
             return await self._store.get(key)
@@ -147,6 +159,38 @@ class _Application:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+class UnprotectedApplication(_Application):
+    """Uses only redis-py."""
+
+    def _prepare(self) -> None:
+        """Does nothing."""
+
+    async def _write(self, key: str) -> Headers:
+        await self._set(key)
+        return {}
+
+    async def _read(self, key: str, headers: Headers) -> object:  # noqa: ARG002
+        return await self._get(key)
+
+
+class StandaloneApplication(_Application):
+    """Uses instrumented redis-py, and no cluster."""
+
+    def _prepare(self) -> None:
+        rule = RedisRule(service=SERVICE, timeout=PATIENCE_S, on_timeout="raise")
+        RedisInstrumentor([rule], standalone=True).instrument()
+
+    async def _write(self, key: str) -> Headers:
+        session = new_request()
+        with use_session(session):
+            await self._set(key)
+        return session.context.to_headers()
+
+    async def _read(self, key: str, headers: Headers) -> object:
+        with use_context(RendezvousContext.from_headers(headers)):
+            return await self._get(key)
 
 
 class AsyncApplication(_Application):
@@ -237,12 +281,8 @@ class EtcdApplication(_Application):
         self._start(close())
 
     async def _write(self, key: str) -> Headers:
-        async def store() -> None:
-            async with self._connection:
-                await self._store.set(key, BODY)
-
         puts = [{"put": {"key": f"{region}/{key}".encode()}} for region in REGIONS]
-        await asyncio.gather(store(), self._etcd.execute(puts))
+        await asyncio.gather(self._set(key), self._etcd.execute(puts))
         return {}
 
     async def _read(self, key: str, headers: Headers) -> object:  # noqa: ARG002
@@ -261,7 +301,16 @@ SYSTEMS: Mapping[str, type[_Application]] = {
     "threads": ThreadedApplication,
     "etcd": EtcdApplication,
     "etcd-batched": EtcdApplication,
+    "standalone": StandaloneApplication,
+    "unprotected": UnprotectedApplication,
 }
+WITHOUT_CLUSTER = ("standalone", "unprotected")
+_COMPARED = {
+    "rendezvous": ("etcd", "etcd-batched"),
+    "threads": ("etcd", "etcd-batched"),
+    "standalone": ("etcd", "etcd-batched", "rendezvous", "unprotected"),
+}
+"""The pairs of systems for which the report has a ratio."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,6 +326,16 @@ class _Coordinator:
     """The fields of `ClientTlsFiles` for an application."""
 
 
+_NO_CLUSTER = _Coordinator(
+    endpoints=("", ""),
+    pids={},
+    counters=lambda: asyncio.sleep(
+        0, dict.fromkeys(("entries", "elections", "unary_calls", "fsyncs"), 0.0)
+    ),
+    is_settled=lambda _posts: asyncio.sleep(0, result=True),
+)
+
+
 async def measure_path(
     directory: Path,
     announce: Callable[[str], None],
@@ -288,22 +347,27 @@ async def measure_path(
 ) -> Report:
     """Measures each system with each load. A load has a name, and the arguments of `drive`.
 
-    Rendezvous runs once with each number of `shards`.
+    The cluster runs once with each number of `shards`.
     """
     security = ""
     if authorization is not None:
         security = f" Nodes use mutual TLS, with authorization = {authorization}."
     report = Report(
         "The whole path of a post",
-        "Writer, reader, two monitors, three nodes and two Redis servers are processes on one"
-        " machine. CPU time, log entries and unary calls are per post, and of all processes."
-        + security,
-        ("system", "load", "per_s", "p50_ms", "p99_ms", "cpu_ms", "entries", "unary_calls"),
+        "Writer, reader and two Redis servers are processes on one machine. A cluster adds three"
+        " nodes and two monitors. CPU time, log entries and unary calls are per post, and of all"
+        " processes." + security,
+        (
+            *("system", "load", "per_s", "stale", "p50_ms", "p99_ms", "cpu_ms"),
+            *("entries", "unary_calls"),
+        ),
     )
     if max(shards) > 1:
         report.setup += " Each shard has three nodes. Shares: of the commands, by leader."
         report.columns = (*report.columns[:-1], "shards", "shares")
     for system, count in itertools.product(systems, shards):
+        if system in WITHOUT_CLUSTER and count != shards[0]:
+            continue
         announce(system)
         async with contextlib.AsyncExitStack() as stack:
             own = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
@@ -311,7 +375,7 @@ async def measure_path(
                 stack, own, report, system, loads, authorization=authorization, shards=count
             )
     for ours, theirs in itertools.product(report.rows, repeat=2):
-        is_pair = "etcd" in theirs["system"] and "etcd" not in ours["system"]
+        is_pair = theirs["system"] in _COMPARED.get(ours["system"], ()) and max(shards) == 1
         if is_pair and ours["load"] == theirs["load"]:
             name = f"{ours['system']} to {theirs['system']}, {ours['load']}"
             if "rate" in loads[ours["load"]]:
@@ -345,7 +409,9 @@ async def _measure_system(
         process = load_process(SYSTEMS[system], **where, redis_port=port, batching=batching)
         return await stack.enter_async_context(process)
 
-    if SYSTEMS[system] is EtcdApplication:
+    if system in WITHOUT_CLUSTER:
+        cluster, shards = _NO_CLUSTER, 0
+    elif SYSTEMS[system] is EtcdApplication:
         cluster = await _start_etcd(stack, directory, application)
     else:
         cluster = await _start_rendezvous(stack, directory, servers, authorization, shards)
@@ -364,6 +430,9 @@ async def _measure_system(
             part: tally.each(cpu_seconds(pid) - cpu_s[part]) * 1e3 for part, pid in pids.items()
         }
         counted = {key: now - before[key] for key, now in (await cluster.counters()).items()}
+        stale = tally.errors.get(_STALE, 0)
+        if system == "unprotected":  # it promises nothing
+            tally.errors.pop(_STALE, None)
         report.problems += (f"{system}, {name}: {problem}" for problem in tally.problems)
         commands = [counted.pop(key) for key in list(counted) if key.startswith("commands")]
         shares = " ".join(f"{ratio(count, sum(commands)):.0%}" for count in commands)
@@ -374,6 +443,7 @@ async def _measure_system(
                     "load": name,
                     "shards": shards,
                     "shares": shares,
+                    "stale": stale,
                     **tally.figures,
                 }
                 | {"cpu_ms": sum(cpu_ms.values()), "cpu_ms_by_process": cpu_ms}

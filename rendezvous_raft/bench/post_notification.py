@@ -3,12 +3,12 @@
 A combination is one datastore with one channel. Each is a separate `Trial`, whose servers, nodes
 and monitors are child processes. Its runs are:
 
-1. one run for each mode;
-2. pairs of requests that overwrite the same key;
+1. one run for each mode: no protection, standalone if the datastore allows it, and the cluster;
+2. pairs of requests that overwrite the same key, standalone and with the cluster;
 3. if asked, runs without Rendezvous that delay the notifications more and more.
 
 Then every branch must close, even if a server, a node or a monitor was killed during the run with
-Rendezvous, or a region was cut off.
+the cluster, or a region was cut off.
 """
 
 from __future__ import annotations
@@ -22,9 +22,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from rendezvous_raft.bench.traces import RunReport, find_problems, find_threshold
-from rendezvous_raft.bench.trial import Mode, Progress, Trial, TrialSettings
-from rendezvous_raft.bench.workload import SERVICE, Load, Registration
+from rendezvous_raft.bench.traces import (
+    RunReport,
+    find_problems,
+    find_protection_problems,
+    find_threshold,
+)
+from rendezvous_raft.bench.trial import STANDALONE_DATASTORES, Mode, Progress, Trial, TrialSettings
+from rendezvous_raft.bench.workload import SERVICE, Coordination, Load, Request
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import DevCluster, NodeEvent
 from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
@@ -50,7 +55,7 @@ STALE_MAX = 10
 
 
 class Fault(enum.Enum):
-    """What fails in the middle of the run with Rendezvous."""
+    """What fails in the middle of the run with the cluster."""
 
     MONITOR = "monitor"
     """The monitor in the reader's region."""
@@ -72,6 +77,11 @@ class BenchmarkSettings(TrialSettings):
     fault: Fault | None = None
     sweep: bool = False
     """Whether to delay the notifications more and more."""
+
+    @property
+    def needs_cluster(self) -> bool:
+        """Whether the datastore cannot be protected standalone."""
+        return self.datastore not in STANDALONE_DATASTORES
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +167,8 @@ class CombinationReport:
         problems = list(
             find_problems(self.runs[Mode.BASELINE].summary, self.runs[Mode.RENDEZVOUS].summary)
         )
+        if standalone := self.runs.get(Mode.STANDALONE):
+            problems += find_protection_problems(standalone.summary, "standalone")
         if self.overwrites.stale:
             problems.append(f"{self.overwrites.stale} reads of overwritten keys were stale")
         if self.overwrites.errors:
@@ -231,11 +243,12 @@ class _Measurement:
 
     async def run(self) -> CombinationReport:
         settings = self._settings
-        runs = {mode: await self._run_mode(mode) for mode in settings.modes}
+        modes = [m for m in settings.modes if not (m is Mode.STANDALONE and settings.needs_cluster)]
+        runs = {mode: await self._run_mode(mode) for mode in modes}
         if self._breaking is not None:
             await self._breaking
         self._progress.phase("overwritten keys", 0)
-        overwrites = await self._overwrite(max(1, settings.load.posts // OVERWRITES_SHARE))
+        overwrites = await self._overwrite(modes, max(1, settings.load.posts // OVERWRITES_SHARE))
         self._progress.phase("closing branches", 0)
         return CombinationReport(
             settings=settings,
@@ -288,12 +301,16 @@ class _Measurement:
                 for link in (*links, self._store.link):
                     link.heal()
 
-    async def _overwrite(self, pairs: int) -> Overwrites:
-        """Lets pairs of requests write the same key, one after the other."""
-        results = await asyncio.gather(
-            *(self._overwrite_key(f"overwritten-{number:06d}") for number in range(pairs)),
-            return_exceptions=True,
-        )
+    async def _overwrite(self, modes: Sequence[Mode], pairs: int) -> Overwrites:
+        """Lets pairs of requests write the same key in turn, in each mode that waits."""
+        results: list[Sequence[bool] | BaseException] = []
+        for mode in (one for one in modes if one.waits):
+            async with self._trial.coordinate(mode) as coordination:
+                keys = (f"overwritten-{mode.value}-{number:06d}" for number in range(pairs))
+                results += await asyncio.gather(
+                    *(self._overwrite_key(coordination, key) for key in keys),
+                    return_exceptions=True,
+                )
         errors = []
         reads: list[bool] = []
         for result in results:
@@ -305,29 +322,26 @@ class _Measurement:
                 reads += result
         return Overwrites(len(reads), reads.count(False), tuple(errors))
 
-    async def _overwrite_key(self, key: str) -> Sequence[bool]:
+    async def _overwrite_key(self, coordination: Coordination, key: str) -> Sequence[bool]:
         """Returns for each of two requests whether its reader found its version or a newer one."""
-        coordination = self._trial.coordinate(Mode.RENDEZVOUS)
+        store, region = self._store, self._settings.reader_region
         versions = (b"first", b"second")
-        registrations = []
+        requests = []
         for number, body in enumerate(versions):
             branch_id = f"{SERVICE}-{key}-{number}"
-            locator = self._store.locator(key)
-            registration = coordination.register(f"{key}-{number}", branch_id, locator)
-            assert isinstance(registration, Registration)  # noqa: S101 - for the type checker
-            await self._store.write(key, body, branch_id)
-            registrations.append(registration)
+            request = coordination.register(f"{key}-{number}", branch_id, store.locator(key))
+            assert request is not None  # noqa: S101 - for the type checker
+            await coordination.write(store, key, body, branch_id, request)
+            requests.append(request)
 
-        async def read(number: int, registration: Registration) -> bool:
-            wait = await coordination.wait_for_post(registration.context)
-            body = await self._store.read(self._settings.reader_region, key)
-            await registration.acknowledged_after_s()
-            if wait.timed_out:
+        async def read(number: int, request: Request) -> bool:
+            found = await coordination.read(store, region, key, request.context)
+            await request.acknowledged_after_s()
+            if found.wait.timed_out:
                 raise GeoStoreError(f"the wait for version {number + 1} of {key} timed out")
-            return body in versions[number:]
+            return found.body in versions[number:]
 
-        reads = (read(number, one) for number, one in enumerate(registrations))
-        return await asyncio.gather(*reads)
+        return await asyncio.gather(*(read(number, one) for number, one in enumerate(requests)))
 
     async def _wait_all_closed(self) -> int:
         """Waits until no node knows an open branch, and returns how many are left."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import statistics
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
@@ -12,8 +11,13 @@ from typing import TYPE_CHECKING, Any
 from rendezvous_raft.bench.channels import CHANNELS
 from rendezvous_raft.bench.demo_report import NEUTRAL_COLOR, WITH_COLOR, WITHOUT_COLOR
 from rendezvous_raft.bench.post_notification import CombinationReport
-from rendezvous_raft.bench.post_notification_report import label, storage_overhead
-from rendezvous_raft.bench.traces import Distribution, RunSummary, cumulative
+from rendezvous_raft.bench.post_notification_report import (
+    SYSTEMS,
+    label,
+    storage_overhead,
+    why_missing,
+)
+from rendezvous_raft.bench.traces import RunReport, cumulative
 from rendezvous_raft.bench.trial import Mode
 
 if TYPE_CHECKING:
@@ -22,9 +26,12 @@ if TYPE_CHECKING:
 Reports = Sequence[CombinationReport]
 WIDTH_INCHES = 8.0
 PANEL_INCHES = 3.5
-BAR_INCHES = 0.22
+BAR_INCHES = 0.25
 CAPTION_COLUMNS = 14
 """Characters of the caption per inch."""
+COLORS = {Mode.BASELINE: WITHOUT_COLOR, Mode.STANDALONE: "#e69f00", Mode.RENDEZVOUS: WITH_COLOR}
+Bar = tuple[float, str]
+"""The length of a bar, and the text beside it."""
 
 
 def draw_plots(reports: Reports, directory: Path, *, caption: str) -> list[Path]:
@@ -96,53 +103,11 @@ def _names(reports: Reports) -> list[str]:
     return [f"{label(one.settings.datastore)}, {label(one.settings.channel)}" for one in reports]
 
 
-def _summaries(reports: Reports, mode: Mode) -> list[RunSummary]:
-    return [report.runs[mode].summary for report in reports]
-
-
-def _median(distribution: Distribution | None) -> float:
-    return distribution.p50 if distribution else 0.0
-
-
-def _draw_window(axes: Axes, reports: Reports) -> None:
-    """Stacks the medians without Rendezvous, with its calls, and with its waits."""
-    causes = {
-        Mode.BASELINE: ("without Rendezvous", WITHOUT_COLOR),
-        Mode.CALLS_ONLY: ("calls to Rendezvous", NEUTRAL_COLOR),
-        Mode.RENDEZVOUS: ("wait, mostly for the replication", WITH_COLOR),
-    }
-    modes = [mode for mode in causes if all(mode in report.runs for report in reports)]
-    medians = [
-        [_median(report.runs[mode].summary.end_to_end_ms) for mode in modes] for report in reports
-    ]
-    for place, ends in enumerate(medians):
-        starts = [1.0, *ends]  # a logarithmic scale has no 0
-        for mode, start, end in zip(modes, starts, ends, strict=False):
-            axes.barh(place, end - start, left=start, height=0.6, color=causes[mode][1])
-        added = [round(end - start) for start, end in itertools.pairwise(ends)]
-        text = f"{ends[0]:.0f}" + "".join(f" {'-' if ms < 0 else '+'} {abs(ms)}" for ms in added)
-        axes.annotate(
-            f"{text} ms", (max(ends), place), (4, 0), textcoords="offset points", va="center"
-        )
-    axes.set_xscale("log")
-    axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.set_xlim(1, max(max(ends) for ends in medians) * 10)
-    _finish_bars(axes, reports, "from the start of the write to the reader's answer, median, ms")
-    for title, color in (causes[mode] for mode in modes):
-        axes.barh(0, 0, color=color, label=title)
-
-
-def _finish_bars(axes: Axes, reports: Reports, title: str) -> None:
-    axes.set_yticks(range(len(reports)), _names(reports))
-    axes.set_ylim(len(reports) - 0.5, -0.5)
-    axes.set_xlabel(title)
-
-
 def _draw_bars(
     axes: Axes,
     reports: Reports,
     title: str,
-    series: Mapping[str, tuple[str, Sequence[float], Sequence[str]]],
+    series: Mapping[str, tuple[str, Sequence[Bar]]],
 ) -> None:
     """Draws a group of bars for each report.
 
@@ -150,69 +115,83 @@ def _draw_bars(
         axes: Where to draw.
         reports: One group each.
         title: What the axis shows.
-        series: By name: the color, and for each report the value and the text beside its bar.
+        series: By name: the color, and a bar for each report.
     """
     height = 0.8 / len(series)
-    for number, (name, (color, values, texts)) in enumerate(series.items()):
+    for number, (name, (color, bars)) in enumerate(series.items()):
         places = [place - 0.4 + height * (number + 0.5) for place in range(len(reports))]
-        bars = axes.barh(places, values, height=height * 0.9, color=color, label=name)
-        axes.bar_label(bars, texts, padding=4, fontsize=9)
-    axes.margins(x=0.25)
-    _finish_bars(axes, reports, title)
+        lengths, texts = zip(*bars, strict=True)
+        drawn = axes.barh(places, lengths, height=height * 0.9, color=color, label=name)
+        axes.bar_label(drawn, texts, padding=4, fontsize=9)
+    axes.margins(x=0.35)
+    axes.set_yticks(range(len(reports)), _names(reports))
+    axes.set_ylim(len(reports) - 0.5, -0.5)
+    axes.set_xlabel(title)
+
+
+def _systems(
+    reports: Reports, bar: Callable[[CombinationReport, Mode], Bar]
+) -> dict[str, tuple[str, Sequence[Bar]]]:
+    """Returns a series for each of the three systems."""
+    return {
+        name: (
+            COLORS[mode],
+            [bar(one, mode) if mode in one.runs else (0.0, why_missing(one)) for one in reports],
+        )
+        for mode, name in SYSTEMS.items()
+    }
+
+
+def _window_ms(run: RunReport) -> float:
+    return statistics.median(post.end_to_end_s for post in run.traces) * 1_000
+
+
+def _draw_window(axes: Axes, reports: Reports) -> None:
+    def bar(report: CombinationReport, mode: Mode) -> Bar:
+        median_ms = _window_ms(report.runs[mode])
+        text = f"{median_ms:,.0f} ms"
+        if mode is Mode.RENDEZVOUS and Mode.CALLS_ONLY in report.runs:
+            text += f" ({_window_ms(report.runs[Mode.CALLS_ONLY]):,.0f} with only the calls)"
+        return median_ms, text
+
+    title = "from the start of the write to the reader's answer, median, ms"
+    _draw_bars(axes, reports, title, _systems(reports, bar))
 
 
 def _draw_write(axes: Axes, reports: Reports) -> None:
-    series = {}
-    for mode, name, color in _BOTH:
-        medians = [
-            statistics.median(post.written_at_s - post.write_started_at_s for post in run.traces)
-            * 1_000
-            for run in (report.runs[mode] for report in reports)
-        ]
-        series[name] = (color, medians, [f"{median:.1f}" for median in medians])
-    _draw_bars(axes, reports, "duration of the write, median, ms", series)
+    def bar(report: CombinationReport, mode: Mode) -> Bar:
+        posts = report.runs[mode].traces
+        median_s = statistics.median(post.written_at_s - post.write_started_at_s for post in posts)
+        return median_s * 1_000, f"{median_s * 1_000:.1f}"
 
-
-_BOTH = (
-    (Mode.BASELINE, "without Rendezvous", WITHOUT_COLOR),
-    (Mode.RENDEZVOUS, "with Rendezvous", WITH_COLOR),
-)
+    _draw_bars(axes, reports, "duration of the write, median, ms", _systems(reports, bar))
 
 
 def _draw_reads(axes: Axes, reports: Reports) -> None:
-    without, with_ = (_summaries(reports, mode) for mode in (Mode.BASELINE, Mode.RENDEZVOUS))
-    shares = {
-        "missed without Rendezvous": (
-            WITHOUT_COLOR,
-            [run.inconsistent_share * 100 for run in without],
-        ),
-        "prevented with it": (WITH_COLOR, [run.prevented / run.posts * 100 for run in with_]),
-        "missed with it": (NEUTRAL_COLOR, [run.inconsistent_share * 100 for run in with_]),
-    }
-    series = {
-        name: (color, values, [f"{value:.0f} %" for value in values])
-        for name, (color, values) in shares.items()
-    }
-    _draw_bars(axes, reports, "share of all reads, %", series)
+    def bar(report: CombinationReport, mode: Mode) -> Bar:
+        summary = report.runs[mode].summary
+        text = f"{summary.inconsistent_share:.0%} missed"
+        if mode.waits:
+            text += f", {summary.prevented / summary.posts:.0%} prevented"
+        return summary.inconsistent_share * 100, text.replace("%", " %")
+
+    _draw_bars(axes, reports, "share of all reads, %", _systems(reports, bar))
 
 
 def _draw_storage(axes: Axes, reports: Reports) -> None:
-    without, with_ = (_summaries(reports, mode) for mode in (Mode.BASELINE, Mode.RENDEZVOUS))
-    pairs = list(zip(without, with_, strict=True))
-    sizes = {
-        "posts": [(old.stored_bytes, new.stored_bytes) for old, new in pairs],
-        "notifications": [(old.message_bytes, new.message_bytes) for old, new in pairs],
-    }
-    overheads = [storage_overhead(report) for report in reports]
-    series = {}
-    for (name, both), color in zip(sizes.items(), (WITH_COLOR, NEUTRAL_COLOR), strict=True):
-        added = [(new or 0.0) - (old or 0.0) for old, new in both]
-        texts = [
-            f"{size:+,.0f} ({overhead[name] * 100:+.1f} %)" if name in overhead else "not measured"
-            for size, overhead in zip(added, overheads, strict=True)
-        ]
-        series[name] = (color, added, texts)
-    _draw_bars(axes, reports, "additional bytes with Rendezvous, average", series)
+    def bar(report: CombinationReport, mode: Mode) -> Bar:
+        old, new = report.runs[Mode.BASELINE].summary, report.runs[mode].summary
+        if mode is Mode.BASELINE:
+            return 0.0, f"post {old.stored_bytes or 0:,.0f}, message {old.message_bytes or 0:,.0f}"
+        if (share := storage_overhead(report, mode).get("posts")) is None:
+            return 0.0, "not measured"
+        post = (new.stored_bytes or 0.0) - (old.stored_bytes or 0.0)
+        message = (new.message_bytes or 0.0) - (old.message_bytes or 0.0)
+        return post + message, f"post {post:+,.0f} ({share * 100:+.1f} %), message {message:+,.0f}"
+
+    title = "additional bytes for a post and its notification, average"
+    _draw_bars(axes, reports, title, _systems(reports, bar))
+    axes.margins(x=0.9)
 
 
 def _finish_panel(axes: Axes, reports: Reports) -> None:
@@ -227,16 +206,19 @@ def _color(report: CombinationReport) -> str:
 
 def _draw_added(axes: Axes, reports: Reports) -> None:
     for report in reports:
-        traces = report.runs[Mode.RENDEZVOUS].traces
-        values, shares = cumulative(trace.added_s * 1_000 for trace in traces)
-        percent = [share * 100 for share in shares]
-        name = label(report.settings.channel)
-        axes.step(values, percent, where="post", label=name, color=_color(report))
+        for mode, style in ((Mode.STANDALONE, "--"), (Mode.RENDEZVOUS, "-")):
+            if run := report.runs.get(mode):
+                values, shares = cumulative(trace.added_s * 1_000 for trace in run.traces)
+                percent = [share * 100 for share in shares]
+                name = f"{SYSTEMS[mode]}, {label(report.settings.channel)}"
+                axes.step(values, percent, style, where="post", label=name, color=_color(report))
     axes.set_xscale("symlog", linthresh=10)
     axes.xaxis.set_major_formatter("{x:,.0f}")
     axes.set_xlabel("extra wait, ms")
     axes.set_ylabel("posts at or below, %")
     _finish_panel(axes, reports)
+    if reports[0].settings.needs_cluster:
+        axes.set_title(f"{axes.get_title()}: {why_missing(reports[0])}", fontsize=10)
 
 
 def _draw_sweep(axes: Axes, reports: Reports) -> None:
@@ -277,11 +259,11 @@ def _draw_timeline(axes: Axes, reports: Reports) -> None:
 Draw = Callable[["Axes", Reports], None]
 HasData = Callable[[CombinationReport], bool]
 _PLOTS: Mapping[str, tuple[str, Draw, int, HasData]] = {
-    "consistency_window": ("Time from the write to the read", _draw_window, 2, bool),
+    "consistency_window": ("Time from the write to the read", _draw_window, 3, bool),
     "prevented_inconsistencies": ("Reads that missed their post", _draw_reads, 3, bool),
     "added_latency": ("Extra wait after post and notification had arrived", _draw_added, 0, bool),
-    "write_post_overhead": ("Duration of writes", _draw_write, 2, bool),
-    "storage_overhead": ("Additional storage", _draw_storage, 2, bool),
+    "write_post_overhead": ("Duration of writes", _draw_write, 3, bool),
+    "storage_overhead": ("Additional storage", _draw_storage, 3, bool),
     "delay_vs_inconsistencies": (
         "Missed reads when notifications are late",
         _draw_sweep,

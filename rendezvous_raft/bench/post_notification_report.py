@@ -48,6 +48,12 @@ STAND_INS = {
     **dict.fromkeys(("sns", "dynamodb-stream", "dynamodb"), "emulator"),
 }
 """Datastores and channels that are imitated, and how."""
+SYSTEMS = {
+    Mode.BASELINE: "no protection",
+    Mode.STANDALONE: "standalone",
+    Mode.RENDEZVOUS: "cluster",
+}
+"""What tables and plots compare, in their order."""
 
 
 def label(name: str) -> str:
@@ -132,6 +138,11 @@ def _numbered(parent: Path) -> Iterable[Path]:
 
 def _write_json(path: Path, fields: object) -> None:
     path.write_text(json.dumps(fields, indent=1, default=str) + "\n", encoding="utf-8")
+
+
+def why_missing(report: CombinationReport) -> str:
+    """Returns what tables and plots show in place of a standalone run that a report lacks."""
+    return "needs a cluster" if report.settings.needs_cluster else "not measured"
 
 
 def _name(settings: BenchmarkSettings) -> str:
@@ -221,8 +232,9 @@ def pool(rounds: Sequence[CombinationReport]) -> CombinationReport:
     return dataclasses.replace(
         measured[-1],
         runs={
-            mode: _pool_runs(mode, [one.runs[mode] for one in measured])
-            for mode in measured[-1].runs
+            mode: _pool_runs(mode, runs)
+            for mode in Mode
+            if (runs := [one.runs[mode] for one in measured if mode in one.runs])
         },
         overwrites=Overwrites(
             reads=sum(one.overwrites.reads for one in measured),
@@ -243,7 +255,7 @@ def _pool_runs(mode: Mode, runs: Sequence[RunReport]) -> RunReport:
     summary = summarize(
         traces,
         errors=_joined(one.errors for one in summaries),
-        waited=mode is Mode.RENDEZVOUS,
+        waited=mode.waits,
         message_bytes=_mean(one.message_bytes for one in summaries),
         stored_bytes=_mean(one.stored_bytes for one in summaries),
     )
@@ -292,6 +304,7 @@ def _combination_fields(report: CombinationReport) -> dict[str, object]:
         "datastore": settings.datastore,
         "channel": settings.channel,
         "stand_ins": {name: STAND_INS[name] for name in names if name in STAND_INS},
+        "needs_cluster": settings.needs_cluster,
         "problems": list(report.problems),
         "settings": {
             "writer_region": settings.writer_region,
@@ -307,6 +320,7 @@ def _combination_fields(report: CombinationReport) -> dict[str, object]:
         },
         **_report_fields(report),
         "storage_overhead": storage_overhead(report),
+        "standalone_storage_overhead": storage_overhead(report, Mode.STANDALONE),
         "sweep_threshold_ms": report.threshold_ms,
         "sweep_predicted_ms": report.predicted_ms,
         "sweep_follows_prediction": report.follows_prediction,
@@ -329,14 +343,14 @@ def _report_fields(report: CombinationReport) -> dict[str, object]:
     }
 
 
-def storage_overhead(report: CombinationReport) -> dict[str, float]:
-    """Returns how much more is stored with Rendezvous, as shares: 0.05 means 5 % more.
+def storage_overhead(report: CombinationReport, mode: Mode = Mode.RENDEZVOUS) -> dict[str, float]:
+    """Returns how much more a mode stores than the baseline, as shares: 0.05 means 5 % more.
 
     Leaves out what was not measured.
     """
-    if not report.runs:
+    if mode not in report.runs:
         return {}
-    first, second = (report.runs[mode].summary for mode in (Mode.BASELINE, Mode.RENDEZVOUS))
+    first, second = report.runs[Mode.BASELINE].summary, report.runs[mode].summary
     sizes = {
         "posts": (first.stored_bytes, second.stored_bytes),
         "notifications": (first.message_bytes, second.message_bytes),

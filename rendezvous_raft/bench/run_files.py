@@ -56,6 +56,7 @@ _EMPTY_COLUMNS = {
     Mode.BASELINE: {
         *("rendezvous_call_writer_spent_ms", "rendezvous_call_reader_spent_ms", *_WAIT_COLUMNS)
     },
+    Mode.STANDALONE: {"rendezvous_call_writer_spent_ms"},
     Mode.CALLS_ONLY: _WAIT_COLUMNS,
     Mode.RENDEZVOUS: set[str](),
 }
@@ -117,8 +118,8 @@ def _tags(run: RunReport, mode: Mode, settings: BenchmarkSettings) -> Iterable[t
     )
     yield "POST_STORAGE", _original(settings.datastore, DATASTORE_ALIASES)
     yield "NOTIFICATION_STORAGE", _original(settings.channel, CHANNEL_ALIASES)
-    yield "ANTIPODE_ENABLED", False
-    yield "RENDEZVOUS_ENABLED", mode is not Mode.BASELINE
+    yield "ANTIPODE_ENABLED", mode is Mode.STANDALONE
+    yield "RENDEZVOUS_ENABLED", mode in {Mode.CALLS_ONLY, Mode.RENDEZVOUS}
     yield "DELAY", round(load.delay_s * 1_000)
     yield "READER_REGION", settings.reader_region
     yield "WRITER_REGION", settings.writer_region
@@ -133,7 +134,7 @@ def _tags(run: RunReport, mode: Mode, settings: BenchmarkSettings) -> Iterable[t
         if average is not None:
             yield f"TOTAL_{name}_SIZE_BYTES", round(average * count)
             yield f"AVG_{name}_SIZE_BYTES", average
-    if mode is Mode.RENDEZVOUS and count:
+    if mode.waits and count:
         yield "%_PREVENTED_INCONSISTENCIES", summary.prevented / count
     yield "MODE", mode.value
     yield "TIMEOUTS", summary.timed_out

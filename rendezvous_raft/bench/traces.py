@@ -28,7 +28,8 @@ class PostTrace:
     notified_at_s: float
     """When the notification arrived in the reader's region."""
     released_at_s: float
-    """When the reader read: at once without Rendezvous, after its wait with Rendezvous."""
+    """When the reader read: at once without Rendezvous, after its wait with the cluster.
+    Standalone, the wait is part of the read, so this is when the read ended."""
     read_at_s: float
     """When the reader had the answer of the datastore."""
     visible_at_s: float
@@ -232,17 +233,23 @@ def find_problems(first: RunSummary, second: RunSummary | None) -> tuple[str, ..
         )
     problems += _failed_posts(first, "without Rendezvous")
     if second is not None:
-        if second.stale_after_grant:
-            problems.append(
-                f"with Rendezvous: {second.stale_after_grant} reads were inconsistent"
-                " although their wait had succeeded"
-            )
-        if second.timed_out:
-            problems.append(f"with Rendezvous: {second.timed_out} waits timed out")
-        if not second.posts:
-            problems.append("with Rendezvous: no post was written")
-        problems += _failed_posts(second, "with Rendezvous")
+        problems += find_protection_problems(second, "with Rendezvous")
     return tuple(problems)
+
+
+def find_protection_problems(summary: RunSummary, label: str) -> list[str]:
+    """Returns what went wrong in a run whose readers waited. Each sentence begins with `label`."""
+    problems = []
+    if summary.stale_after_grant:
+        problems.append(
+            f"{label}: {summary.stale_after_grant} reads were inconsistent"
+            " although their wait had succeeded"
+        )
+    if summary.timed_out:
+        problems.append(f"{label}: {summary.timed_out} waits timed out")
+    if not summary.posts:
+        problems.append(f"{label}: no post was written")
+    return problems + _failed_posts(summary, label)
 
 
 def _failed_posts(summary: RunSummary, label: str) -> list[str]:

@@ -13,7 +13,13 @@ import gc
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +28,7 @@ from typing import Protocol, Self
 
 from rendezvous_raft import datastores
 from rendezvous_raft.bench.channels import Channel, make_channel
+from rendezvous_raft.bench.standalone import instrumented
 from rendezvous_raft.bench.traces import RunReport, summarize
 from rendezvous_raft.bench.workload import (
     SERVICE,
@@ -56,6 +63,8 @@ from rendezvous_raft.types import Region, Service
 LINKED_DATASTORES = tuple(kind for kind, one in datastores.DATASTORES.items() if one.dev_store)
 """Datastores of two servers. `dynamodb` is an emulator."""
 DATASTORES = ("embedded", *LINKED_DATASTORES)
+STANDALONE_DATASTORES = ("redis", "postgres", "mysql", "mongodb")
+"""Those whose instrumentor works without a cluster. Asking it would need its driver."""
 WARM_UP_TIMEOUT_S = 300.0
 """Longer than any replication lag that the command line accepts."""
 LEADER_MOVE_TIMEOUT_S = 20.0
@@ -104,9 +113,17 @@ class Mode(enum.Enum):
 
     BASELINE = "baseline"
     """Not at all. The datastore has no markers."""
+    STANDALONE = "standalone"
+    """The driver is instrumented, and the reader looks for the marker. There is no cluster."""
     CALLS_ONLY = "ncc"
     """They make all calls, but readers do not wait. `ncc` is the name in the original benchmark."""
     RENDEZVOUS = "rendezvous"
+    """The writer registers the post, and the reader waits at a node of the cluster."""
+
+    @property
+    def waits(self) -> bool:
+        """Whether readers wait for their post."""
+        return self in {Mode.STANDALONE, Mode.RENDEZVOUS}
 
 
 class Progress(Protocol):
@@ -194,28 +211,28 @@ class Trial:
             load: Number, rate and size of the posts.
             on_post: Called after each post.
         """
-        coordination = self.coordinate(mode)
 
         def progress() -> None:
             self._progress.step()
             on_post()
 
-        workload = Workload(
-            run_name=name,
-            store=self.store,
-            channel=self._channel,
-            coordination=coordination,
-            reader_region=self._settings.reader_region,
-            load=load,
-            progress=progress,
-        )
         delays_s: list[float] = []
-        measuring = asyncio.create_task(_measure_timers(delays_s))
-        try:
-            with _without_long_collections():
-                result = await workload.run()
-        finally:
-            measuring.cancel()
+        async with self.coordinate(mode) as coordination:
+            workload = Workload(
+                run_name=name,
+                store=self.store,
+                channel=self._channel,
+                coordination=coordination,
+                reader_region=self._settings.reader_region,
+                load=load,
+                progress=progress,
+            )
+            measuring = asyncio.create_task(_measure_timers(delays_s))
+            try:
+                with _without_long_collections():
+                    result = await workload.run()
+            finally:
+                measuring.cancel()
         summary = summarize(
             result.traces,
             errors=result.errors,
@@ -225,12 +242,14 @@ class Trial:
         )
         return RunReport(summary, result.traces)
 
-    def coordinate(self, mode: Mode) -> Coordination:
-        """Returns the coordination of a mode."""
-        if mode is Mode.BASELINE:
-            return NoCoordination()
+    def coordinate(self, mode: Mode) -> AbstractAsyncContextManager[Coordination]:
+        """Returns a block within which writer and reader can use the coordination of a mode."""
         settings = self._settings
-        return RendezvousCoordination(
+        if mode is Mode.BASELINE:
+            return nullcontext(NoCoordination())
+        if mode is Mode.STANDALONE:
+            return instrumented(self.store, wait_timeout_s=settings.wait_timeout_s)
+        coordination = RendezvousCoordination(
             writer=self._clients[settings.writer_region],
             reader=self._clients[settings.reader_region],
             writer_region=settings.writer_region,
@@ -238,6 +257,7 @@ class Trial:
             wait_timeout_s=settings.wait_timeout_s if mode is Mode.RENDEZVOUS else 0,
             in_background=settings.registers_in_background,
         )
+        return nullcontext(coordination)
 
     async def _start(self, stack: AsyncExitStack) -> None:
         settings = self._settings

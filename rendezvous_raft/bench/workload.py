@@ -3,7 +3,8 @@
 For each post, the writer writes it to the datastore and publishes a notification. The notification
 is faster than the replication of the datastore, so a reader that reads at once finds nothing. The
 workload runs several times, with different coordination between writer and reader:
-`NoCoordination`, and `RendezvousCoordination`, where the reader first waits for the post.
+`NoCoordination`, `RendezvousCoordination`, where the reader first waits at a node of the cluster,
+and the instrumentation without a cluster, which is in `standalone.py`.
 
 The load is open: posts start on schedule, even if earlier ones are still in progress.
 """
@@ -13,8 +14,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -41,44 +43,89 @@ RETRY_PAUSE_S = 0.05
 class ReaderWait:
     """How the wait of a reader ended."""
 
-    prevented: bool = False
-    """Whether the wait blocked the reader and so prevented an inconsistent read."""
+    prevented: bool | None = False
+    """Whether the wait blocked the reader and so prevented an inconsistent read. None: the reader
+    cannot tell, so the time at which the post arrived decides."""
     timed_out: bool = False
 
 
-class Coordination(Protocol):
-    """How writer and reader of a post coordinate: the only difference between the two runs."""
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """What a reader has found."""
+
+    body: bytes | None
+    released_at_s: float
+    """When its wait ended."""
+    wait: ReaderWait
+
+
+class Request(Protocol):
+    """The writer's request for one post."""
 
     @property
-    def waits(self) -> bool:
-        """Whether readers wait before they read."""
+    def context(self) -> RendezvousContext:
+        """The context for the notification. Read it just before it is sent."""
         ...
 
-    def register(self, post_id: str, branch_id: str, locator: bytes) -> AnyRegistration | None:
-        """Starts to register a post that is about to be written. Does not block."""
+    async def acknowledged_after_s(self) -> float:
+        """Waits for the registration of the post, and returns the seconds that it took."""
         ...
+
+    def abandon(self) -> None:
+        """Notes that the post has failed."""
+        ...
+
+
+class Coordination:
+    """How writer and reader of a post coordinate: the only difference between the runs."""
+
+    waits = False
+    """Whether readers wait for their post."""
+
+    def register(self, post_id: str, branch_id: str, locator: bytes) -> Request | None:
+        """Begins the request of a post that is about to be written. Does not block."""
+        del post_id, branch_id, locator
+        return None
+
+    async def write(
+        self, store: GeoStore, post_id: str, body: bytes, branch_id: str, request: Request | None
+    ) -> None:
+        """Writes a post, and its marker if `register` has returned a request."""
+        await store.write(post_id, body, branch_id if request else None)
 
     async def wait_for_post(self, context: RendezvousContext | None) -> ReaderWait:
         """Blocks the reader until it can read the post of a notification with this context."""
-        ...
-
-
-class NoCoordination:
-    """The run without Rendezvous: nothing is registered, and readers read at once."""
-
-    waits = False
-
-    def register(self, post_id: str, branch_id: str, locator: bytes) -> None:
-        """Does nothing."""
-
-    async def wait_for_post(self, context: RendezvousContext | None) -> ReaderWait:
-        """Returns at once."""
         del context
         return ReaderWait()
 
+    async def read(
+        self, store: GeoStore, region: str, post_id: str, context: RendezvousContext | None
+    ) -> Reading:
+        """Waits for the post of a notification, and then reads it once."""
+        wait = await self.wait_for_post(context)
+        released_at_s = time.monotonic()
+        body = await first_answer(partial(store.read, region, post_id))
+        return Reading(body, released_at_s, wait)
 
-class RendezvousCoordination:
-    """The run with Rendezvous: writer and reader each use the node of their own region.
+
+class NoCoordination(Coordination):
+    """The run without Rendezvous: nothing is registered, and readers read at once."""
+
+
+async def first_answer(read: Callable[[], Awaitable[bytes | None]]) -> bytes | None:
+    """Repeats a read while the datastore does not answer. Its first answer is final."""
+    deadline_s = time.monotonic() + READ_TIMEOUT_S
+    while True:
+        try:
+            return await read()
+        except GeoStoreError:
+            if time.monotonic() >= deadline_s:
+                raise
+        await asyncio.sleep(RETRY_PAUSE_S)
+
+
+class RendezvousCoordination(Coordination):
+    """The run with the cluster: writer and reader each use the node of their own region.
 
     With a timeout of 0, readers only look whether they would have to wait, and then read. This run
     shows what the calls cost without the wait for the replication.
@@ -104,7 +151,7 @@ class RendezvousCoordination:
         self._wait_timeout_s = wait_timeout_s
         self.waits = wait_timeout_s > 0
 
-    def register(self, post_id: str, branch_id: str, locator: bytes) -> AnyRegistration:
+    def register(self, post_id: str, branch_id: str, locator: bytes) -> Request:
         """Starts to register the branch of the post."""
         return self._registration(
             self._writer,
@@ -229,9 +276,6 @@ class BackgroundRegistration:
         self._ended_at_s = time.monotonic()
 
 
-AnyRegistration = Registration | BackgroundRegistration
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
     """Number, rate and size of the posts of a run."""
@@ -269,7 +313,7 @@ class _Post:
     sent_at_s: float
     write_started_at_s: float
     written_at_s: float
-    registration: AnyRegistration | None
+    registration: Request | None
     visible: asyncio.Task[float]
     """Returns when the post became visible in the reader's region."""
     published_at_s: float = 0.0
@@ -277,7 +321,7 @@ class _Post:
 
 
 @dataclass(frozen=True, slots=True)
-class _Reading:
+class _ReadPost:
     post: _Post
     notified_at_s: float
     released_at_s: float
@@ -325,7 +369,7 @@ class Workload:
         self._finished = asyncio.Event()
         self._watching: list[asyncio.Task[float]] = []
         self._message_sizes: list[int] = []
-        self._readings: list[_Reading] = []
+        self._readings: list[_ReadPost] = []
         self._errors: list[str] = []
         self._ids = IdFactory()
 
@@ -368,7 +412,7 @@ class Workload:
         locator = self._store.locator(post_id)
         registration = self._coordination.register(post_id, branch_id, locator)
         try:
-            await self._store.write(post_id, body, branch_id if registration else None)
+            await self._coordination.write(self._store, post_id, body, branch_id, registration)
             post = _Post(
                 post_id=post_id,
                 body=body,
@@ -420,9 +464,9 @@ class Workload:
     ) -> None:
         """The reader's side of one post: wait if the coordination says so, then read once."""
         try:
-            wait = await self._coordination.wait_for_post(context)
-            released_at_s = time.monotonic()
-            body = await self._read_store(post.post_id)
+            found = await self._coordination.read(
+                self._store, self._reader_region, post.post_id, context
+            )
             read_at_s = time.monotonic()
             registration = post.registration
             registration_s = await registration.acknowledged_after_s() if registration else 0.0
@@ -431,30 +475,19 @@ class Workload:
                 post.registration.abandon()
             self._fail(post.post_id, error)
             return
-        consistent, post.body = body == post.body, b""  # large bodies would fill the memory
+        consistent, post.body = found.body == post.body, b""  # large bodies fill the memory
         self._readings.append(
-            _Reading(
+            _ReadPost(
                 post=post,
                 notified_at_s=notified_at_s,
-                released_at_s=released_at_s,
+                released_at_s=found.released_at_s,
                 read_at_s=read_at_s,
                 consistent=consistent,
-                wait=wait,
+                wait=found.wait,
                 registration_s=registration_s,
             )
         )
         self._finish()
-
-    async def _read_store(self, post_id: str) -> bytes | None:
-        """Returns the first answer of the datastore, which is final."""
-        deadline_s = time.monotonic() + READ_TIMEOUT_S
-        while True:
-            try:
-                return await self._store.read(self._reader_region, post_id)
-            except GeoStoreError:
-                if time.monotonic() >= deadline_s:
-                    raise
-            await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _trace_all(self) -> tuple[PostTrace, ...]:
         """Waits until every post that was read is visible, and returns the traces."""
@@ -479,8 +512,10 @@ class Workload:
             self._finished.set()
 
 
-def _trace(reading: _Reading) -> PostTrace:
-    post = reading.post
+def _trace(reading: _ReadPost) -> PostTrace:
+    post, prevented = reading.post, reading.wait.prevented
+    if prevented is None:
+        prevented = reading.consistent and post.visible.result() > reading.notified_at_s
     return PostTrace(
         post_id=post.post_id,
         sent_at_s=post.sent_at_s,
@@ -493,7 +528,7 @@ def _trace(reading: _Reading) -> PostTrace:
         read_at_s=reading.read_at_s,
         visible_at_s=post.visible.result(),
         consistent=reading.consistent,
-        prevented=reading.wait.prevented,
+        prevented=prevented,
         timed_out=reading.wait.timed_out,
         registration_s=reading.registration_s,
     )

@@ -29,6 +29,7 @@ from rendezvous_raft.bench.post_notification import (
 )
 from rendezvous_raft.bench.post_notification_plots import draw_plots
 from rendezvous_raft.bench.post_notification_report import (
+    SYSTEMS,
     BenchmarkDirectory,
     caption,
     label,
@@ -37,9 +38,10 @@ from rendezvous_raft.bench.post_notification_report import (
     result_fields,
     save,
     save_results,
+    why_missing,
 )
 from rendezvous_raft.bench.run_files import CHANNEL_ALIASES, DATASTORE_ALIASES
-from rendezvous_raft.bench.traces import Distribution, RunSummary
+from rendezvous_raft.bench.traces import RunSummary
 from rendezvous_raft.bench.trial import LINKED_DATASTORES, Mode, Progress
 from rendezvous_raft.bench.workload import Load
 from rendezvous_raft.cli import bench_cluster
@@ -159,13 +161,21 @@ _OPTIONS = (
         "--rendezvous",
         is_flag=True,
         expose_value=False,
-        help="Accepted, but not needed: there is always a run without Rendezvous and one with it.",
+        help="Accepted, but not needed: there is always a run with the cluster.",
+    ),
+    click.option(
+        "--standalone/--no-standalone",
+        "-ant",
+        default=True,
+        show_default=True,
+        help="Add a run with instrumented drivers and no cluster, which is Antipode's design. S3"
+        " and DynamoDB need a cluster, and have no such run.",
     ),
     click.option(
         "-ncc",
         "--calls-only",
         is_flag=True,
-        help="Add a run that makes all calls to Rendezvous, but does not wait for the replication.",
+        help="Add a run that makes all calls to the cluster, but does not wait for the replication.",
     ),
     click.option(
         "--sweep",
@@ -175,8 +185,9 @@ _OPTIONS = (
     click.option(
         "--fault",
         type=click.Choice([fault.value for fault in Fault]),
-        help="In the middle of the run with Rendezvous, kill the reader's monitor, the writer's"
-        " node or the reader's datastore, and restart it. Or cut off the writer's region for 5 s.",
+        help="In the middle of the run with the cluster, kill the reader's monitor, the"
+        " writer's node or the reader's datastore, and restart it. Or cut off the writer's region"
+        " for 5 s.",
     ),
 )
 
@@ -208,6 +219,7 @@ def _combinations(
     calls_only: bool,
     sweep: bool,
     fault: str | None,
+    standalone: bool = True,  # earlier versions have saved options without it
 ) -> list[BenchmarkSettings]:
     """Returns what to measure, one combination after the other.
 
@@ -230,6 +242,7 @@ def _combinations(
             param_hint="--rtt-ms",
         )
     sizes = ORIGINAL_BODY_BYTES if payload else dict.fromkeys(LINKED_DATASTORES, body_bytes)
+    is_chosen = {Mode.STANDALONE: standalone, Mode.CALLS_ONLY: calls_only}
     settings = BenchmarkSettings(
         regions=tuple(regions),
         latencies=latencies,
@@ -238,7 +251,7 @@ def _combinations(
         lag_p99_ms=lag_median_ms,
         seed=seed,
         load=load,
-        modes=tuple(mode for mode in Mode if calls_only or mode is not Mode.CALLS_ONLY),
+        modes=tuple(mode for mode in Mode if is_chosen.get(mode, True)),
         sweep=sweep,
         fault=Fault(fault) if fault else None,
     )
@@ -263,11 +276,12 @@ def _with_roles(regions: Sequence[str], *, writer: str | None, reader: str | Non
     return (writer, reader, *others[: len(regions) - 2])
 
 
-HELP = """Compare reads without and with Rendezvous, for real datastores.
+HELP = """Compare no protection, standalone and the cluster.
 
 A writer in one region writes posts to a datastore and publishes a notification for each. A reader
-in another region reads the post once. Without Rendezvous it reads at once. With Rendezvous it first
-waits until the post is visible.
+in another region reads the post once. Without protection it reads at once. Standalone, the
+instrumented read waits until its own connection shows the marker of the post. With the cluster, the
+reader first waits at a node.
 
 All servers, nodes and monitors are child processes on this machine, with emulated delays between
 regions. So the replication lag is an input. Together with the speed of the notifications, it
@@ -278,12 +292,13 @@ do this step by step, like those of the original benchmark.
 
 \b
 Columns of the result:
-  missed without  reads without Rendezvous that found no post
-  missed with     the same with Rendezvous. Any is a failure
-  lag             from the acknowledged write to the arrival of the post in
-                  the reader's region, median
-  added           how long the reader still waited after both post and
-                  notification had arrived, mean and 99th percentile
+  missed  reads that found no post: without protection, standalone, and with
+          the cluster. Any of the last two is a failure
+  lag     from the acknowledged write to the arrival of the post in the
+          reader's region, median
+  added   how long the reader still waited after both post and notification
+          had arrived, mean and 99th percentile. Standalone, it includes the
+          read
 
 Exit status 0: no read after a wait was stale, nothing timed out or failed, and all branches were
 closed in the end. Otherwise the exit status is 1.
@@ -548,8 +563,8 @@ def _end(ctx: click.Context, reports: Sequence[CombinationReport]) -> None:
 def result_table(reports: Sequence[CombinationReport]) -> Table:
     """Returns a table with one row per combination."""
     headings = (
-        *("datastore", "notifications", "missed without", "missed with", "timed out", "errors"),
-        *("lag", "added mean", "added p99"),
+        *("datastore", "notifications", "missed without", "missed standalone", "missed cluster"),
+        *("timed out", "errors", "lag", "added standalone", "added cluster"),
     )
     return Table(headings, tuple(_row(report) for report in reports))
 
@@ -557,18 +572,17 @@ def result_table(reports: Sequence[CombinationReport]) -> Table:
 def _row(report: CombinationReport) -> tuple[str, ...]:
     names = (label(report.settings.datastore), label(report.settings.channel))
     if not report.runs:
-        return (*names, *[""] * 7)
-    first, second = (report.runs[mode].summary for mode in (Mode.BASELINE, Mode.RENDEZVOUS))
-    lag, added = second.replication_lag_ms, second.added_ms
+        return (*names, *[""] * 8)
+    runs = {mode: run.summary for mode, run in report.runs.items() if mode in SYSTEMS}
+    lag = runs[Mode.RENDEZVOUS].replication_lag_ms
     return (
         *names,
-        _missed(first),
-        _missed(second),
-        str(second.timed_out),
-        str(len(first.errors) + len(second.errors)),
-        _milliseconds(lag, "p50"),
-        _milliseconds(added, "mean"),
-        _milliseconds(added, "p99"),
+        *(_missed(runs[mode]) if mode in runs else why_missing(report) for mode in SYSTEMS),
+        str(sum(run.timed_out for run in runs.values())),
+        str(sum(len(run.errors) for run in runs.values())),
+        f"{lag.p50:.1f} ms" if lag else "",
+        _added(runs.get(Mode.STANDALONE)),
+        _added(runs[Mode.RENDEZVOUS]),
     )
 
 
@@ -576,5 +590,6 @@ def _missed(summary: RunSummary) -> str:
     return f"{summary.inconsistent} of {summary.posts}"
 
 
-def _milliseconds(distribution: Distribution | None, figure: str) -> str:
-    return f"{getattr(distribution, figure):.1f} ms" if distribution else ""
+def _added(summary: RunSummary | None) -> str:
+    added = summary.added_ms if summary else None
+    return f"{added.mean:.1f}, p99 {added.p99:.1f} ms" if added else ""

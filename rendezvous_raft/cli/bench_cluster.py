@@ -16,7 +16,7 @@ from click.core import ParameterSource
 
 from rendezvous_raft.bench import capacity
 from rendezvous_raft.bench.ceilings import measure_ceilings, measure_gateway
-from rendezvous_raft.bench.path import CONNECTIONS, measure_path
+from rendezvous_raft.bench.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
 from rendezvous_raft.bench.post_notification_report import BenchmarkDirectory
 from rendezvous_raft.bench.report import Report, cell, heading
 from rendezvous_raft.bench.trial import Progress
@@ -97,6 +97,12 @@ def _is_given(*names: str) -> bool:
 @_number("--shards", (1,), 8, "Raft groups that share the posts.")
 @_duration("5s")
 @click.option(
+    "--standalone/--no-standalone",
+    default=None,
+    help="Also measure instrumented redis-py without a cluster, and redis-py without protection."
+    "  [default: yes, but not with --tls or --shards]",
+)
+@click.option(
     "--threads", is_flag=True, help=f"Also measure the synchronous SDK in {CONNECTIONS} threads."
 )
 @click.option(
@@ -117,6 +123,7 @@ def path(
     outstanding: Sequence[int],
     shards: Sequence[int],
     duration: float,
+    standalone: bool | None,
     threads: bool,
     compare: Sequence[str],
     tls: bool,
@@ -125,8 +132,9 @@ def path(
 ) -> None:
     """Measure posts from the write to the read.
 
-    A post is a write to Redis, its registration, closes in two regions, a wait and a read. Needs
-    redis-server. With only one of --rate and --outstanding, the other kind of load is left out.
+    A post is a write to Redis, a wait and a read from the replica. With the cluster, it also has a
+    registration, and closes in two regions. Needs redis-server. With only one of --rate and
+    --outstanding, the other kind of load is left out.
     """
     if authorization is not None and not tls:
         raise click.UsageError("--authorization needs --tls, because roles are in certificates")
@@ -139,6 +147,8 @@ def path(
     loads = {f"{n}/s": {"rate": n, "seconds": duration} for n in rate}
     loads |= {f"{n} outstanding": {"outstanding": n, "seconds": duration} for n in outstanding}
     systems = ["rendezvous", *["threads"] * threads, *dict.fromkeys(compare)]
+    if standalone or (standalone is None and not tls and tuple(shards) == (1,)):
+        systems += WITHOUT_CLUSTER
     programs = ["redis-server", *["etcd"] * bool(compare)]
     security = {"authorization": authorization or "enforce"} if tls else {}
     _run(

@@ -20,7 +20,7 @@ from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.stores.process import StoreProcess, find_program
 from rendezvous_raft.devcluster.stores.reusable import ReusableStore, listed
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
-from rendezvous_raft.markers import MONGODB_INDEX, ListedBranch
+from rendezvous_raft.markers import MARKER_TABLE, MONGODB_INDEX, ListedBranch
 from rendezvous_raft.monitor.ports import Probe
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe
 from rendezvous_raft.shims.mongodb import Update, run_async
@@ -61,13 +61,14 @@ class MongoDbStore(ReusableStore):
         return {"kind": "mongodb", "endpoints": [self.uri(region)]}
 
     async def stored_bytes(self) -> int:
-        """Returns the size of all documents before compression, and of the indexes."""
+        """Returns the size of posts and markers before compression, and of their indexes."""
         database = self._clients[self.writer_region][DATABASE]
         try:
-            found = await database.command("collStats", self.space)
+            names = {self.space, MARKER_TABLE}.intersection(await database.list_collection_names())
+            found = [await database.command("collStats", name) for name in names]
         except PyMongoError as error:
             raise GeoStoreError(f"the collection cannot be measured: {error}") from error
-        return int(found["size"] + found["totalIndexSize"])
+        return sum(int(one["size"] + one["totalIndexSize"]) for one in found)
 
     async def _start(self) -> None:
         ports = free_ports(2)

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -106,7 +107,9 @@ WHERE table_schema = DATABASE() AND transactions <> 'YES' ORDER BY table_name"""
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="mysql")
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._thread, self._run, statement, arguments)
+        run = partial(self._run, statement, arguments)
+        # As `asyncio.to_thread` does. The benchmark runs statements within a request.
+        return await loop.run_in_executor(self._thread, copy_context().run, run)
 
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         """See `SqlServer.find`."""
