@@ -288,7 +288,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         """Returns the rules for the keys that a call reads, and those for what it may write."""
         read = self.select(server, effects.read) if effects.read else []
         written = self.select(server, effects.written) if effects.written else []
-        self._homes.update((rule.service, server) for rule in (*read, *written))
+        for rule in read + written:
+            self._homes.add((rule.service, server))
         if effects.writes_any:
             written = self.select(server)
         elif effects.has_script:
@@ -382,6 +383,7 @@ class _Marking:
         self._identity = _identity(role, guest)
         """Empty: a marker on another connection may reach another history."""
         self._history = History.of(write.witness.identity if write.witness else "")
+        self._places = [Place.of(rule) for rule, _ in write.markers]
         self._proofs: list[bool] = []
         """For each command that was sent last, whether its marker depends on it."""
         self.trailer = Trailer(call.connection, self._commands(guest))
@@ -414,7 +416,7 @@ class _Marking:
                 raise
         else:
             self.write.committed()
-            self._counter.listed_in.update(Place.of(rule) for rule, _ in self.write.markers)
+            self._counter.listed_in.update(self._places)
             if self._identity or not self._guest.mode.is_occupied:
                 self._history.give_back(self._counter)
 
@@ -443,19 +445,20 @@ class _Marking:
     def _commands(self, guest: Guest) -> list[Command]:
         commands: list[Command] = []
         self._proofs = []
-        for rule, branch_id in self.write.markers:
-            place = Place.of(rule)
+        for (rule, branch_id), place in zip(self.write.markers, self._places, strict=True):
             if guest is self._guest or self._identity:
                 own = self._counter.commands(branch_id, place)
             else:
                 own = [redis_markers.lone_marker(branch_id, place)]
             if self._announces:
                 own.append(redis_markers.announcement(branch_id, rule.service, place))
-            for _, earlier in (one for one in self._restored if one[0] is rule):
-                key, value = counters.counter_of(earlier, place.prefix)
-                own.append(("SET", key, value, "EX", place.ttl_s, "NX"))
-            commands += (guest.addressed(command, place.database) for command in own)
-            self._proofs += [True, *[False] * (len(own) - 1)]
+            for owner, earlier in self._restored:
+                if owner is rule:
+                    key, value = counters.counter_of(earlier, place.prefix)
+                    own.append(("SET", key, value, "EX", place.ttl_s, "NX"))
+            for command in own:
+                commands.append(guest.addressed(command, place.database))
+                self._proofs.append(command is own[0])
         return commands
 
 

@@ -77,6 +77,7 @@ BLOCKING = frozenset(
 """The writes that may wait for data."""
 READS = frozenset(_READING.split())
 NEUTRAL = frozenset(_WITHOUT_DATA.split())
+_KNOWN = WRITES | READS | NEUTRAL
 _SCRIPTS = frozenset({"EVAL", "EVALSHA", "FCALL"})
 _STORING = frozenset({"GEORADIUS", "GEORADIUSBYMEMBER", "SORT"})
 """They write only with the option STORE."""
@@ -107,8 +108,8 @@ def effects_of(commands: Iterable[Command]) -> Effects:
     """Returns what commands may do. Accepts malformed ones too, for Redis to refuse."""
     effects = Effects()
     for command in commands:
-        name, *arguments = words = words_of(command)
-        if name in NEUTRAL:
+        words = words_of(command)
+        if (name := words[0]) in NEUTRAL:
             continue
         is_write = name in WRITES or name in BLOCKING
         if not is_write and name not in READS:
@@ -116,7 +117,7 @@ def effects_of(commands: Iterable[Command]) -> Effects:
             effects.flushes |= name in {"FLUSHALL", "FLUSHDB", "SWAPDB"}
             effects.is_plain = False
             continue
-        keys = [text(key) for key in words[_place(name, words)]]
+        keys = list(map(text, words[_place(name, words)]))
         if name in _STORING:
             is_write = any(word.upper() in {"STORE", "STOREDIST"} for word in keys[1:])
         (effects.written if is_write else effects.read).extend(keys)
@@ -124,7 +125,7 @@ def effects_of(commands: Iterable[Command]) -> Effects:
         effects.is_plain &= name not in BLOCKING
         if name in _SCRIPTS:
             effects.has_script = True
-            effects.writes_any |= list(map(text, arguments[1:2])) == ["0"]
+            effects.writes_any |= list(map(text, words[2:3])) == ["0"]
     return effects
 
 
@@ -140,15 +141,19 @@ def hide_markers(command: Command, answer: object, prefixes: tuple[str, ...]) ->
 
 def words_of(command: Command) -> list[Any]:
     """Returns a command as the server gets it, with its name as text in upper case."""
+    if command and type(command[0]) is str and command[0] in _KNOWN:
+        return list(command)  # the usual case: redis-py has spelled the name
     name, *rest = (text(command[0]).split() if command else ()) or [""]
     return [name.upper(), *rest, *command[1:]]
 
 
 def text(word: object) -> str:
     """Returns a word of a command or of an answer as text."""
+    if isinstance(word, str):
+        return str.__str__(word)  # of an enum: its value
     if isinstance(word, bytes | bytearray | memoryview):
         return bytes(word).decode("utf-8", "replace")
-    return str.__str__(word) if isinstance(word, str) else str(word)  # of an enum: its value
+    return str(word)
 
 
 def is_marker(key: object, prefixes: tuple[str, ...]) -> bool:

@@ -5,6 +5,7 @@ The coroutines serve both kinds of connections of redis-py. See `tracking/flavor
 
 from __future__ import annotations
 
+from asyncio import StreamWriter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -68,11 +69,13 @@ class Guest:
     """Our use of a connection."""
 
     def __init__(self, connection: Any, mode: Mode = _FRESH) -> None:
-        self._connection = _without_cache(connection)
+        self._connection = plain = _without_cache(connection)
         self.mode = mode
-        self.database = int(getattr(self._connection, "db", 0) or 0)
-        host, port = (getattr(self._connection, name, "") for name in ("host", "port"))
-        self.address = getattr(self._connection, "path", "") or f"{host}:{port}"
+        self.database = int(getattr(plain, "db", 0) or 0)
+        self.address = (
+            getattr(plain, "path", "")
+            or f"{getattr(plain, 'host', '')}:{getattr(plain, 'port', '')}"
+        )
         self.server = f"{self.address}/{self.database}"
         self.loss: BaseException | None = None
         """The error with which the connection broke during a command of ours."""
@@ -107,7 +110,10 @@ class Guest:
         if self.mode.is_occupied:
             raise Occupied("the connection is within MULTI, or gets no answers")
         try:
-            await resolved(self._connection.send_packed_command([_pack(commands)]))
+            if (writer := _idle_writer(self._connection)) is not None:
+                writer.write(_pack(commands))
+            else:
+                await resolved(self._connection.send_packed_command([_pack(commands)]))
         except Exception as error:
             self.loss = error
             raise
@@ -166,9 +172,23 @@ def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
     pieces = []
     for command in commands:
-        words = [str(word).encode() for word in command]
-        pieces += [b"*%d\r\n" % len(words), *(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)]
+        pieces.append(b"*%d\r\n" % len(command))
+        for word in command:
+            encoded = str(word).encode()
+            pieces.append(b"$%d\r\n%b\r\n" % (len(encoded), encoded))
     return b"".join(pieces)
+
+
+def _idle_writer(connection: Any) -> StreamWriter | None:
+    """Returns the stream of an asyncio connection that needs no reconnect and no health check.
+
+    redis-py gives each send its own timeout, which costs a task. Our commands are small enough to
+    be buffered, and the timeout for their answer covers a send that is stuck.
+    """
+    writer = getattr(connection, "_writer", None)
+    if not isinstance(writer, StreamWriter) or connection.health_check_interval:
+        return None
+    return None if writer.is_closing() else writer
 
 
 def _without_cache(connection: Any) -> Any:

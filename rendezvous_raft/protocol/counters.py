@@ -54,4 +54,6 @@ def visible(branch_ids: Sequence[str], prefix: str, values: dict[str, bytes | No
         is_counted = needed and (values[key] or b"") >= needed.encode()
         is_there = is_counted or values[marker_key(branch_id, prefix)] is not None
         (found if is_there else rest).append(branch_id)
-    return found + horizon.covered(rest, (values[prefix + HORIZON] or b"").decode("latin-1"))
+    if rest:
+        found += horizon.covered(rest, (values[prefix + HORIZON] or b"").decode("latin-1"))
+    return found
