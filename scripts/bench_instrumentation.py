@@ -3,8 +3,10 @@
 
     python scripts/bench_instrumentation.py
 
-Round trips are counted on real servers. For the time, each replaced method has a function in its
-place that does nothing. `docs/instrumentation.md` has the results.
+Round trips to the datastore are counted on real servers: without the instrumentation, and how many
+more there are standalone and with a cluster. Each request begins in this process, as at the edge.
+For the time, each replaced method has a function in its place that does nothing.
+`docs/instrumentation.md` has the results.
 """
 # ruff: noqa: SLF001 - applications never need a single patch
 
@@ -29,10 +31,12 @@ from pymongo.monitoring import CommandListener
 from pymongo.synchronous.pool import Connection
 
 from rendezvous_raft.client import AsyncClient, Client
+from rendezvous_raft.context import RendezvousContext, current_session, use_context, use_session
 from rendezvous_raft.devcluster.stores.mongodb import MongoDbStore
 from rendezvous_raft.devcluster.stores.redis import RedisServer
 from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.instrument import Rule
+from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS
 from rendezvous_raft.instrument.instrumentor import Always, Instrumentor, Patcher
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
@@ -42,9 +46,12 @@ from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor
 from rendezvous_raft.markers import MARKER_TABLE
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking.writes import ledger
 
 CALLS = 200_000
 REQUESTS = 20
+WARM_UP_REQUESTS = 2
+"""They open the connections, and learn what a process remembers of a server."""
 ENDPOINT = "127.0.0.1:1"
 """Never called."""
 SQL_OPTIONS: dict[str, dict[str, object]] = {
@@ -69,21 +76,40 @@ def count_round_trips(
     kind: type[Instrumentor], sent: Mock, uses: Mapping[str, Callable[[], object]]
 ) -> None:
     """Prints how much more often each use of a driver sends something within a request."""
+    rules = [Rule(service="posts", regions=["eu"])]
+
+    def count(use: Callable[[], object]) -> float:
+        for requests in (WARM_UP_REQUESTS, REQUESTS):
+            sent.reset_mock()
+            for _ in range(requests):
+                with use_session(new_request()):
+                    use()
+        return float(sent.call_count / REQUESTS)
+
     with TestServer() as server:
-        client, rules = server.client("eu"), [Rule(service="posts", regions=["eu"])]
-        instrumentor = kind(rules, client=client, async_client=server.async_client("eu"))
+        instrumentors = (
+            kind(rules, standalone=True),
+            kind(rules, client=server.client("eu"), async_client=server.async_client("eu")),
+        )
         for name, use in uses.items():
             counts = []
-            for switch in (instrumentor.instrument, instrumentor.uninstrument):
-                switch()
-                for requests in (1, REQUESTS):  # the first one opens the connections
-                    sent.reset_mock()
-                    for _ in range(requests):
-                        with client.request() as request:
-                            client.register_request(request.request_id)
-                            use()
-                counts.append(sent.call_count / REQUESTS)
-            print(f"{name:36}{counts[1]:4.1f} round trips, {counts[0] - counts[1]:+4.1f}")
+            for instrumentor in instrumentors:
+                instrumentor.instrument()
+                counts.append(count(use))
+                instrumentor.uninstrument()
+            plain = count(use)
+            more = "".join(f"{one - plain:+12.1f}" for one in counts)
+            print(f"{name:44}{plain:8.1f}{more}", flush=True)
+
+
+def read_elsewhere(write: Callable[[], object], read: Callable[[], object]) -> None:
+    """Writes, and then reads as another process would: it knows the write only from the context."""
+    write()
+    session = current_session()
+    context = RendezvousContext.decode(session.context.encode()) if session else None
+    ledger._ended.clear()
+    with use_context(context):
+        read()
 
 
 def count_in_redis(url: str) -> None:
@@ -95,6 +121,9 @@ def count_in_redis(url: str) -> None:
             "redis: read": lambda: store.get("a"),
             "redis: write": lambda: store.set("a", 1),
             "redis: write and read": lambda: (store.set("a", 1), store.get("a")),
+            "redis: write, and read elsewhere": partial(
+                read_elsewhere, partial(store.set, "a", 1), partial(store.get, "a")
+            ),
             "redis: transaction": lambda: store.pipeline().set("a", 1).delete("b").execute(),
             "redis: blocking write": lambda: (store.rpush("b", 1), store.blpop(["b"])),
         }
@@ -127,6 +156,9 @@ def count_in_mongodb(uri: str) -> None:
             "mongodb: read": posts.find_one,
             "mongodb: write": lambda: posts.insert_many([{}, {}]),
             "mongodb: write and read": lambda: (posts.insert_one({}), posts.find_one()),
+            "mongodb: write, and read elsewhere": partial(
+                read_elsewhere, lambda: posts.insert_one({}), posts.find_one
+            ),
             "mongodb: transaction": transaction,
         }
         count_round_trips(MongoDbInstrumentor, listener.started, uses)
@@ -158,6 +190,9 @@ def count_in_sql(kind: type[Instrumentor], driver: str, port: int, sent: Mock) -
         f"{driver}: read": partial(use, read),
         f"{driver}: write with autocommit": partial(use, write),
         f"{driver}: write and read": partial(use, write, read),
+        f"{driver}: write, and read elsewhere": partial(
+            read_elsewhere, partial(use, write), partial(use, read)
+        ),
         f"{driver}: transaction": partial(use, read, write, write, end="commit"),
         f"{driver}: rollback": partial(use, write, end="rollback"),
     }
@@ -216,6 +251,7 @@ async def count_on_servers(directory: Path) -> None:
 
 def main() -> None:
     """Prints the cost for each instrumentor."""
+    print(f"{'round trips':44}{'without':>8}{'standalone':>12}{'cluster':>12}")
     with TemporaryDirectory() as directory:
         asyncio.run(count_on_sql_servers(Path(directory)))
         asyncio.run(count_on_servers(Path(directory)))
