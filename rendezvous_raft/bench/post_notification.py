@@ -223,7 +223,7 @@ FAILURES = (GeoStoreError, NodeFailed, RendezvousError, OSError, ModuleNotFoundE
 def _explain(error: Exception) -> str:
     if isinstance(error, ModuleNotFoundError):
         return f"{error.name} is missing; install the drivers: {install_command('all')}"
-    return str(error)
+    return str(error) or f"{type(error).__name__} while starting or running the servers"
 
 
 class _Measurement:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # they load the drivers for SQL
 
 SERVICE = "stored-posts"
 """Not the service of the monitors, which must not work during this run."""
-SQL_READERS_MAX = 64
+SQL_READERS = 32
 """Connections to the replica. A read keeps its connection while it waits."""
 
 
@@ -40,6 +40,7 @@ async def instrumented(store: GeoStore, *, wait_timeout_s: float) -> AsyncGenera
 
     Raises:
         InvalidArgument: The datastore needs a cluster.
+        GeoStoreError: Its replica does not answer.
     """
     kind = resolve_name(DATASTORES[store.name].instrumentor)
     # The channel may use Redis too.
@@ -47,7 +48,39 @@ async def instrumented(store: GeoStore, *, wait_timeout_s: float) -> AsyncGenera
     rule = kind.rule_type(service=SERVICE, patterns=patterns, timeout=wait_timeout_s)
     async with AsyncExitStack() as stack:
         stack.callback(kind([rule], standalone=True).instrument().uninstrument)
-        yield _StandaloneCoordination(stack)
+        pool = None
+        if store.name in {"postgres", "mysql"}:
+            pool = _SqlPool(cast("SqlStore", store))
+            await pool.open(stack)
+        yield _StandaloneCoordination(pool)
+
+
+class _SqlPool:
+    """Reads a replica. With the one connection of the store, a read would wait behind the last."""
+
+    def __init__(self, store: SqlStore) -> None:
+        self._store = store
+        self._idle: asyncio.Queue[SqlServer] = asyncio.Queue(SQL_READERS)
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Opens all connections, so that no read of the run pays for that."""
+        for _ in range(SQL_READERS):
+            self._idle.put_nowait(server := self._store.connect(self._store.regions[1]))
+            stack.push_async_callback(server.close)
+        for _ in range(SQL_READERS):  # the queue hands them out in turn
+            await self.read("")
+
+    async def read(self, post_id: str) -> bytes | None:
+        server = await self._idle.get()
+        try:
+            rows = await server.run(self._store.read_post, post_id)
+        except ProbeError as error:
+            if isinstance(error.__cause__, RendezvousError):  # the wait has failed: do not retry
+                raise error.__cause__ from None
+            raise GeoStoreError(str(error)) from error
+        finally:
+            self._idle.put_nowait(server)
+        return bytes(rows[0][0]) if rows else None
 
 
 class _InstrumentedRequest:
@@ -72,10 +105,8 @@ class _StandaloneCoordination(Coordination):
 
     waits = True
 
-    def __init__(self, stack: AsyncExitStack) -> None:
-        self._stack = stack
-        self._idle_readers: list[SqlServer] = []
-        self._free_readers = asyncio.Semaphore(SQL_READERS_MAX)
+    def __init__(self, pool: _SqlPool | None) -> None:
+        self._pool = pool
 
     def register(self, post_id: str, branch_id: str, locator: bytes) -> Request:
         del post_id, branch_id, locator
@@ -94,26 +125,8 @@ class _StandaloneCoordination(Coordination):
     ) -> Reading:
         if context is None:
             raise InvalidArgument.for_field("context", "is missing in the notification")
-        is_sql = store.name in {"postgres", "mysql"}
-        read = partial(self._read_sql, cast("SqlStore", store)) if is_sql else store.read
+        read = self._pool.read if self._pool else partial(store.read, region)
         with use_context(context):
-            body = await first_answer(partial(read, region, post_id))
+            body = await first_answer(partial(read, post_id))
         # The wait is part of the read, so its end is not known any more exactly.
         return Reading(body, time.monotonic(), ReaderWait(prevented=None))
-
-    async def _read_sql(self, store: SqlStore, region: str, post_id: str) -> bytes | None:
-        """Reads on a connection of a pool. With only one, each read would wait behind the last."""
-        async with self._free_readers:
-            if not self._idle_readers:
-                self._idle_readers.append(server := store.connect(region))
-                self._stack.push_async_callback(server.close)
-            reader = self._idle_readers.pop()
-            try:
-                rows = await reader.run(store.read_post, post_id)
-            except ProbeError as error:
-                if isinstance(error.__cause__, RendezvousError):  # it must not be retried
-                    raise error.__cause__ from None
-                raise GeoStoreError(str(error)) from error
-            finally:
-                self._idle_readers.append(reader)
-        return bytes(rows[0][0]) if rows else None

@@ -175,7 +175,7 @@ _OPTIONS = (
         "-ncc",
         "--calls-only",
         is_flag=True,
-        help="Add a run that makes all calls to the cluster, but does not wait for the replication.",
+        help="Add a run that makes all calls to the cluster, but does not wait for the post.",
     ),
     click.option(
         "--sweep",

@@ -60,7 +60,7 @@ ORIGINAL_COLUMNS = [
 
 
 def run_report(mode: Mode, *, consistent: bool) -> RunReport:
-    waited = mode is Mode.RENDEZVOUS
+    waited = mode.waits
     trace = PostTrace(
         post_id=f"{mode.value}-0",
         sent_at_s=9.99,
@@ -86,6 +86,7 @@ def run_report(mode: Mode, *, consistent: bool) -> RunReport:
 def combination(*, consistent: bool = True) -> CombinationReport:
     runs = {
         Mode.BASELINE: run_report(Mode.BASELINE, consistent=False),
+        Mode.STANDALONE: run_report(Mode.STANDALONE, consistent=True),
         Mode.RENDEZVOUS: run_report(Mode.RENDEZVOUS, consistent=consistent),
     }
     return CombinationReport(settings=SETTINGS, runs=runs, overwrites=Overwrites(reads=4))
@@ -203,6 +204,20 @@ def test_tags_have_the_names_and_values_of_the_original(directory: BenchmarkDire
     assert [row[0] for row in rows[1:]] == ["count", "mean", "std", "min", *quantiles, "max"]
     median = dict(zip(rows[0], rows[6][1:], strict=True))
     assert median["writer_visibility_latency_ms"] == "220.00"
+
+
+def test_the_standalone_run_has_the_tags_of_antipode(directory):
+    saved(directory, combination())
+    run = directory.path / "round-1" / "redis-queue" / "standalone"
+    tags = yaml.safe_load((run / "tags.yml").read_text())
+    assert (tags["RENDEZVOUS_ENABLED"], tags["ANTIPODE_ENABLED"]) == (False, True)
+
+
+def test_rounds_without_a_standalone_run_are_pooled_with_later_ones(directory):
+    runs = {mode: run for mode, run in combination().runs.items() if mode is not Mode.STANDALONE}
+    pooled = pool(saved(directory, replace(combination(), runs=runs), combination()))
+    assert [run.summary.posts for run in pooled.runs.values()] == [4, 2, 4]
+    assert pooled.runs[Mode.STANDALONE].summary.added_ms.count == 2
 
 
 def test_what_was_saved_is_read_again(directory: BenchmarkDirectory) -> None:

@@ -38,10 +38,14 @@ def bench(invoke: Invoke, tmp_path: Path) -> Bench:
 def test_path(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(path.WARM_UP, "seconds", 0.1)
     answer = bench("path --rate 50 --duration 0.2s" + " --compare etcd" * HAS_ETCD)
-    ours, *others = answer["rows"]
+    ours, *others, standalone, unprotected = answer["rows"]
+    assert (standalone["system"], standalone["count"], standalone["stale"]) == ("standalone", 10, 0)
+    assert (len(standalone["cpu_ms_by_process"]), standalone["entries"]) == (4, 0)
+    assert (unprotected["system"], unprotected["count"]) == ("unprotected", 10)
     assert (ours["count"], len(ours["cpu_ms_by_process"])) == (10, 9)
     assert ours["entries"] > 0
-    assert len(others) == len(answer["ratios"]) == HAS_ETCD
+    assert len(others) == HAS_ETCD
+    assert len(answer["ratios"]) == 2 + 2 * HAS_ETCD
     for etcd in others:
         assert etcd["count"] == 10
         assert etcd["unary_calls"] > 2  # a put, a read, and batches of deletes
@@ -51,7 +55,7 @@ def test_path(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_path_with_enforced_roles(bench, monkeypatch):
     monkeypatch.setitem(path.WARM_UP, "seconds", 0.1)
     answer = bench("path --tls --rate 50 --duration 0.2s")
-    assert answer["rows"][0]["count"] == 10
+    assert [(row["system"], row["count"]) for row in answer["rows"]] == [("rendezvous", 10)]
     assert "authorization = enforce" in answer["setup"]
 
 

@@ -51,6 +51,8 @@ def measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[BenchmarkS
             Mode.BASELINE: run_report(waited=False, consistent=False),
             Mode.RENDEZVOUS: run_report(waited=True, consistent=settings.channel != "queue"),
         }
+        if Mode.STANDALONE in settings.modes and not settings.needs_cluster:
+            runs[Mode.STANDALONE] = run_report(waited=True, consistent=settings.channel != "queue")
         return CombinationReport(settings=settings, runs=runs)
 
     async def find_obstacle(
@@ -70,10 +72,12 @@ def test_a_good_run_exits_0_with_table_plots_and_files(
 ) -> None:
     outcome = invoke(f"{BENCH} -ps redis -ns redis-stream --posts 1 --fault node")
     assert outcome.exit_code == ExitCode.OK, outcome.output
-    assert "redis\tredis-stream\t1 of 1\t0 of 1\t0\t0\t200.0 ms\t5.0 ms\t5.0 ms" in outcome.stdout
+    added = "5.0, p99 5.0 ms"
+    row = ("redis-stream", "1 of 1", "0 of 1", "0 of 1", "0", "0", "200.0 ms", added, added)
+    assert "\t".join(row) in outcome.stdout
     (settings,) = measured
     assert (settings.datastore, settings.channel) == ("redis", "redis-stream")
-    assert settings.modes == (Mode.BASELINE, Mode.RENDEZVOUS)
+    assert settings.modes == (Mode.BASELINE, Mode.STANDALONE, Mode.RENDEZVOUS)
     assert settings.fault is Fault.NODE
     results = json.loads((tmp_path / "rendezvous-bench" / "1" / "results.json").read_text())
     assert results["ok"] is True
@@ -87,6 +91,7 @@ def test_a_stale_read_fails_the_command_but_not_the_other_combinations(
     assert outcome.exit_code == ExitCode.FAILED
     assert "redis\tqueue (stand-in)\t1 of 1\t1 of 1" in outcome.stdout
     assert "failed: redis with queue: with Rendezvous: 1 reads were inconsistent" in outcome.stderr
+    assert "failed: redis with queue: standalone: 1 reads were inconsistent" in outcome.stderr
     assert [settings.channel for settings in measured] == ["queue", "redis-stream"]
     assert Mode.CALLS_ONLY in measured[0].modes
 
@@ -101,6 +106,24 @@ def test_the_default_is_what_the_original_measures(
     assert invoke(f"{BENCH} --all").exit_code == ExitCode.OK
     assert {one.datastore for one in measured} == set(LINKED_DATASTORES)
     assert {one.channel for one in measured} == set(CHANNELS) - {"queue"}
+
+
+def test_a_datastore_that_needs_a_cluster_says_so(invoke, measured, monkeypatch):
+    monkeypatch.setattr(bench_command, "draw_plots", lambda *_, **__: [])  # they take seconds
+    outcome = invoke(f"{BENCH} -ps s3 -ps redis -ns mq --no-standalone")
+    assert outcome.exit_code == ExitCode.OK, outcome.output
+    assert "s3\tmq\t1 of 1\tneeds a cluster\t0 of 1" in outcome.stdout
+    assert "redis\tmq\t1 of 1\tnot measured\t0 of 1" in outcome.stdout
+
+
+def test_options_that_were_saved_without_the_standalone_flag_still_run(invoke, measured, tmp_path):
+    invoke(f"{BENCH} build -ps redis -ns sns")
+    path = tmp_path / "rendezvous-bench" / "1" / "options.json"
+    options = json.loads(path.read_text())
+    del options["standalone"]
+    path.write_text(json.dumps(options))
+    assert invoke(f"{BENCH} run").exit_code == ExitCode.OK
+    assert Mode.STANDALONE in measured[0].modes
 
 
 def test_a_region_without_links_cannot_be_cut_off(

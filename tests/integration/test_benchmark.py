@@ -37,6 +37,8 @@ def test_no_read_is_stale_although_something_fails(tmp_path: Path, fault: str) -
     assert guarded["inconsistent"] == 0
     assert guarded["prevented"] > 0
     assert guarded["posts"] == 40
-    assert combination["overwrites"] == {"reads": 8, "stale": 0, "errors": []}
+    standalone = combination["runs"]["standalone"]
+    assert (standalone["posts"], standalone["inconsistent"]) == (40, 0)
+    assert combination["overwrites"] == {"reads": 16, "stale": 0, "errors": []}
     assert combination["branches_left"] == 0
     assert guarded["stored_bytes"] > without["stored_bytes"]
