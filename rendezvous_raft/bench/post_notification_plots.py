@@ -171,8 +171,8 @@ def _draw_reads(axes: Axes, reports: Reports) -> None:
     def bar(report: CombinationReport, mode: Mode) -> Bar:
         summary = report.runs[mode].summary
         text = f"{summary.inconsistent_share:.0%} missed"
-        if mode.waits:
-            text += f", {summary.prevented / summary.posts:.0%} prevented"
+        if mode.waits:  # its bar should be too short to show its color
+            text = f"{SYSTEMS[mode]}: {text}, {summary.prevented / summary.posts:.0%} prevented"
         return summary.inconsistent_share * 100, text.replace("%", " %")
 
     _draw_bars(axes, reports, "share of all reads, %", _systems(reports, bar))
@@ -180,18 +180,15 @@ def _draw_reads(axes: Axes, reports: Reports) -> None:
 
 def _draw_storage(axes: Axes, reports: Reports) -> None:
     def bar(report: CombinationReport, mode: Mode) -> Bar:
-        old, new = report.runs[Mode.BASELINE].summary, report.runs[mode].summary
-        if mode is Mode.BASELINE:
-            return 0.0, f"post {old.stored_bytes or 0:,.0f}, message {old.message_bytes or 0:,.0f}"
-        if (share := storage_overhead(report, mode).get("posts")) is None:
-            return 0.0, "not measured"
-        post = (new.stored_bytes or 0.0) - (old.stored_bytes or 0.0)
-        message = (new.message_bytes or 0.0) - (old.message_bytes or 0.0)
-        return post + message, f"post {post:+,.0f} ({share * 100:+.1f} %), message {message:+,.0f}"
+        summary = report.runs[mode].summary
+        post, message = summary.stored_bytes or 0.0, summary.message_bytes or 0.0
+        share = storage_overhead(report, mode).get("posts")
+        more = f" ({share * 100:+.1f} %)" if mode.waits and share is not None else ""
+        return post + message, f"{post:,.0f}{more} + {message:,.0f}"
 
-    title = "additional bytes for a post and its notification, average"
+    title = "bytes of a stored post + bytes of its notification, average"
     _draw_bars(axes, reports, title, _systems(reports, bar))
-    axes.margins(x=0.9)
+    axes.margins(x=0.6)
 
 
 def _finish_panel(axes: Axes, reports: Reports) -> None:
@@ -263,7 +260,7 @@ _PLOTS: Mapping[str, tuple[str, Draw, int, HasData]] = {
     "prevented_inconsistencies": ("Reads that missed their post", _draw_reads, 3, bool),
     "added_latency": ("Extra wait after post and notification had arrived", _draw_added, 0, bool),
     "write_post_overhead": ("Duration of writes", _draw_write, 3, bool),
-    "storage_overhead": ("Additional storage", _draw_storage, 3, bool),
+    "storage_overhead": ("Storage", _draw_storage, 3, bool),
     "delay_vs_inconsistencies": (
         "Missed reads when notifications are late",
         _draw_sweep,
