@@ -55,6 +55,7 @@ class _Progress:
 
     __slots__ = (
         "begun",
+        "changes",
         "cluster_identity",
         "earlier",
         "exports",
@@ -75,6 +76,7 @@ class _Progress:
         "summary",
         "unnamed",
         "unneeded",
+        "unsent",
     )
 
     def __init__(self, *, is_new: bool) -> None:
@@ -106,9 +108,11 @@ class _Progress:
         self.replaced: tuple[str, ...] = ()
         self.unneeded: dict[str, None] = {}
         """Markers that the request has dropped while their registration is still in flight."""
+        self.unsent: set[str] = set()
+        """The markers that the request has named since its context was last taken."""
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
-        self.exports = 0
+        self.exports = self.changes = 0
         self.proceeds = False
         self.reads: Any = None
 
@@ -196,6 +200,7 @@ class Session:
         with progress.lock:
             progress.is_private = False
             progress.exports += 1
+            progress.unsent.clear()
             context = RendezvousContext(
                 self.request_id,
                 self.zone,
@@ -212,6 +217,16 @@ class Session:
     def exports(self) -> int:
         """How often the context was taken. If this has grown, a newer marker may have left."""
         return self._progress.exports
+
+    @property
+    def changes(self) -> int:
+        """A number that grows whenever the reads of the request may need more than before."""
+        return self._progress.changes + self._progress.exports
+
+    def note_change(self) -> None:
+        """Notes that reads need more, for example because a transaction has ended."""
+        with self._progress.lock:
+            self._progress.changes += 1
 
     @property
     def identity(self) -> object:
@@ -260,6 +275,8 @@ class Session:
         progress = self._progress
         with progress.lock:
             progress.markers[branch_id] = origin
+            progress.changes += 1
+            progress.unsent.add(branch_id)
             progress.registrations[branch_id] = 1
             progress.has_writes = True
             if is_registered:
@@ -277,10 +294,15 @@ class Session:
         progress = self._progress
         with progress.lock:
             for branch_id in branch_ids:
+                progress.unsent.discard(branch_id)
                 if progress.markers.pop(branch_id, None) is not None and not keeps_branches:
                     progress.registrations.pop(branch_id, None)
                     if progress.own.pop(branch_id, False) is None:
                         progress.unneeded[branch_id] = None
+
+    def is_unsent(self, branch_id: str) -> bool:
+        """Returns whether the request names a marker that no other context can name."""
+        return branch_id in self._progress.unsent
 
     def note_replaced(self, branch_ids: Iterable[str]) -> None:
         """Notes markers that others may still name, although the request names a later one."""
@@ -362,6 +384,7 @@ class Session:
         """Sets the requests that this one follows. See `EarlierRequests`."""
         sessions = tuple(sessions)
         self._progress.earlier = EarlierRequests(sessions, patience_s) if sessions else None
+        self.note_change()
 
     def forget_revision(self) -> None:
         """Makes waits ask the leader, because others have written without returning a context."""
@@ -369,6 +392,7 @@ class Session:
         with progress.lock:
             progress.min_revision, progress.is_new, progress.has_writes = 0, False, True
             progress.unnamed[UNREPORTED] = None
+            progress.changes += 1
 
     def fold(self, revision: int, cluster_identity: str = "") -> None:
         """Raises the revision of the request.
@@ -402,6 +426,7 @@ class Session:
                     progress.own[branch_id] = None
                 registrations[branch_id] = registrations.get(branch_id, 0) + 1
                 progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
+                progress.changes += 1
                 if begun is not None:
                     begun[branch_id] = None
             if begun is not None and len(begun) > _UNACKNOWLEDGED_MAX:
@@ -426,6 +451,7 @@ class Session:
         with self._progress.lock:
             self._progress.has_writes |= in_response
             self._progress.registrations[LOST] = 1
+            self._progress.changes += 1
             self._progress.unnamed[ANY_SERVICE] = None
             self._progress.begun = None
 
@@ -467,6 +493,7 @@ class Session:
             self._progress.has_writes = True
             self._progress.begun = None
             self._learn_markers(answer)
+            self._progress.changes += 1
             if not self._fold(answer.min_revision, answer.cluster_identity):
                 branch_ids += (_foreign_branch(answer.cluster_identity),)
             registrations = self._progress.registrations
@@ -499,7 +526,11 @@ class Session:
             for one in reversed(progress.earlier.sessions):
                 earlier += one.markers.items()
         has_only_read = progress.min_revision > FIRST_REVISION and not progress.unnamed
-        if not (progress.markers or earlier or has_only_read or UNREPORTED in progress.unnamed):
+        has_no_sign = progress.min_revision <= FIRST_REVISION and not progress.registrations
+        is_hidden = UNREPORTED in progress.unnamed or (
+            has_no_sign and ANY_SERVICE in progress.unnamed
+        )
+        if not (progress.markers or earlier or has_only_read or is_hidden):
             return None
         markers = tuple(progress.markers.items())
         return Lineage(markers, tuple(progress.unnamed), tuple(earlier), progress.replaced)
@@ -518,10 +549,10 @@ class Session:
         for branch_id in context.unacknowledged:
             if branch_id in progress.markers:
                 continue
-            is_placeholder = branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
-            if not (is_placeholder and lineage):  # a lineage covers what a placeholder stands for
-                prefix = "" if is_placeholder else split(branch_id)[0]
-                progress.unnamed[prefix or ANY_SERVICE] = None
+            if not is_placeholder(branch_id):
+                progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
+            elif lineage is None:  # a lineage covers what a placeholder stands for
+                progress.unnamed[ANY_SERVICE] = None
 
     def _fold(self, revision: int, cluster_identity: str) -> bool:
         """Returns False if the revision belongs to another cluster than the context."""
@@ -534,6 +565,11 @@ class Session:
             progress.min_revision = min(revision, REVISION_MAX)
         progress.others_revision = max(progress.others_revision, min(revision, REVISION_MAX))
         return True
+
+
+def is_placeholder(branch_id: str) -> bool:
+    """Returns whether a branch stands for others, for which a context had no room."""
+    return branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
 
 
 def _foreign_branch(cluster_identity: str) -> str:

@@ -134,7 +134,10 @@ class Reader:
         if session is not None and not self.is_idle(session):
             if session.reads is None:
                 session.reads = _Memory()
+            witness = source.witness if source and not source.snapshot else None
             for rule in rules:
+                if witness is not None and witness.is_settled(session, rule.service):
+                    continue
                 read = _Read(session, rule, self._clusters[is_async], is_async=is_async)
                 if source is None:
                     await read.wait_for_monitors()
@@ -146,12 +149,12 @@ class Reader:
             source.snapshot.taken_s = time.monotonic()
         return False
 
-    async def has_markers(self, rule: Rule, source: Source, branch_ids: Sequence[str]) -> bool:
+    async def has_markers(self, rule: Rule, source: Source, markers: Mapping[str, str]) -> bool:
         """Returns whether a server has all of these markers, and so is a place to move to."""
         session = current_session()
         assert session is not None  # noqa: S101 - only a read that waits can move
         looks = _Looks(session, rule, source)
-        return not (await looks.absent(dict.fromkeys(branch_ids, "")) or looks.has_foreign)
+        return not await looks.absent(markers) and looks.witness.foreign.isdisjoint(markers)
 
 
 class _Looks:
@@ -168,7 +171,6 @@ class _Looks:
         self.found = self.witness.found if rule.trust_connection else set()
         if snapshot is not None and self.in_snapshot:
             self.found = snapshot.covered
-        self.has_foreign = False
         self.failure: Exception | None = None
         """Why the last look has failed."""
 
@@ -182,9 +184,15 @@ class _Looks:
         witness = self.witness
         rest = [one for one in wanted if one not in self.found]
         if rest and witness.foreign:
-            self.has_foreign |= not witness.foreign.isdisjoint(rest)
             rest = [one for one in rest if one not in witness.foreign]
         return self._not_committed_here(rest) if witness.is_direct else rest
+
+    def late(self, missing: Iterable[str], wanted: Mapping[str, str | None]) -> dict[str, str]:
+        """Returns the origin of each missing marker that is known to belong to this server's data.
+
+        Any other may belong to another shard, whose primary must not get the read.
+        """
+        return {one: wanted[one] or "" for one in missing if wanted[one] in self.witness.late}
 
     async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, Absence]:
         """Returns the branches that the connection lacks, each with the reason."""
@@ -234,16 +242,20 @@ class _Looks:
         if len(absent) < len(origins):
             here = await resolved(source.origin()) if source.origin else ""
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
+        self.witness.late.update(origins[one] for one in absent if absent[one] is Absence.LATE)
         expired = _id_time(MARKER_TTL_S_MIN)
         for branch_id, absence in list(absent.items()):
             if absence is Absence.DELETED or ledger.lacks_marker(branch_id, self._server):
                 self.found.add(branch_id)
                 del absent[branch_id]
+            elif absence is Absence.DELETED_OR_FOREIGN:
+                self.found.add(branch_id)
+                self.witness.foreign.add(branch_id)
+                del absent[branch_id]
             elif missing[branch_id] is None:
                 absent[branch_id] = Absence.NO_LOOK
             elif absence is Absence.FOREIGN:
                 self.witness.foreign.add(branch_id)
-                self.has_foreign = True
                 del absent[branch_id]
             elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
                 absent[branch_id] = Absence.UNCLEAR
@@ -272,10 +284,12 @@ class _Read:
     async def wait(self, source: Source) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
         looks, pending = _Looks(self._session, self._rule, source), self._needs
+        changes, has_asked = self._session.changes, False
         for needs in pending:
             if needs.has_node:
                 is_on_primary = looks.is_on_primary(needs.session.markers)
                 if needs.may_have_more(is_on_primary=is_on_primary):
+                    has_asked = True
                     await needs.ask(self._left_s(needs), is_blocked=False)
         try:
             while pending := await self._round(source, looks, pending):
@@ -290,6 +304,11 @@ class _Read:
             for needs in (one for one in self._needs if one not in lacking):
                 source.snapshot.covered.update(needs.wanted(in_snapshot=True))
         self.problems += [(one, doubt) for one in self._needs if (doubt := one.doubt())]
+        is_lasting = self._rule.trust_connection and not (
+            looks.witness.is_pooled or source.snapshot
+        )
+        if is_lasting and not (self.problems or has_asked or self._has_paused):
+            looks.witness.settled[self._rule.service] = changes
         return False
 
     async def wait_for_monitors(self) -> None:
@@ -327,7 +346,7 @@ class _Read:
         by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
         if time.monotonic() < looks.witness.late_until_s:
-            await self._try_primary(source, looks.unknown(wanted))
+            await self._try_primary(source, looks.late(looks.unknown(wanted), wanted))
         absent = await looks.absent(wanted) or await looks.hold(wanted)
         blocked = {}
         for needs, own in by_request.items() if absent or self._needs_wait(pending) else ():
@@ -338,7 +357,7 @@ class _Read:
                 blocked[needs] = {one: lacking[one] for one in blockers}
             else:
                 self._note_unwatched(source, looks, needs, lacking)
-        if late := [one for own in blocked.values() for one in own if wanted[one] is not None]:
+        if late := looks.late([one for own in blocked.values() for one in own], wanted):
             await self._try_primary(source, late, looks.witness)
         for needs, lacking in list(blocked.items()):
             if error := self._end_of_patience(source, looks, needs, lacking):
@@ -347,15 +366,15 @@ class _Read:
         return blocked
 
     async def _try_primary(
-        self, source: Source, branch_ids: Sequence[str], witness: Witness | None = None
+        self, source: Source, late: Mapping[str, str], witness: Witness | None = None
     ) -> None:
         rule, now_s = self._rule, time.monotonic()
-        if not (source.move and branch_ids and rule.when_late == "primary") or source.snapshot:
+        if not (source.move and late and rule.when_late == "primary") or source.snapshot:
             return
         budgets = self._memory.budget, self._memory.cookie_budget
         waited_s = sum(one.spent_s(self._began_s) for one in budgets) + now_s - self._began_s
         is_due = witness is None or waited_s >= rule.primary_after or self._is_last_round()
-        if is_due and await source.move(rule, branch_ids):
+        if is_due and await source.move(rule, late):
             if witness is not None:
                 witness.late_until_s = now_s + LATE_S
             raise _Moved

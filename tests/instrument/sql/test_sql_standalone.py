@@ -53,6 +53,12 @@ def sent():
     return current_context().encode()
 
 
+def replicate_origin(rig):
+    """Stores the note of the first write. In MySQL, nothing else ties a replica to its primary."""
+    rig.sql(f"INSERT INTO rendezvous_branches (branch_id) VALUES ('{horizon.ORIGIN}{1:026}')")
+    rig.servers.replicate()
+
+
 @using(DRIVERS)
 def test_a_message_waits_for_its_write_without_a_node(rig):
     rig.instrument(standalone=True)
@@ -130,8 +136,9 @@ def test_a_horizon_replaces_old_markers_for_readers_and_monitors(rig):
 @using(BOTH)
 def test_a_released_table_gets_no_horizon(rig):
     schema = MYSQL_SCHEMA if rig.servers.is_mysql else POSTGRES_SCHEMA
-    rig.sql(schema[-1].partition("'")[0] + "''")
-    rig.callback(rig.sql, schema[-1])
+    (comment,) = (one for one in schema if "COMMENT" in one)
+    rig.sql(comment.partition("'")[0] + "''")
+    rig.callback(rig.sql, comment)
     rig.instrument(standalone=True)
     with request():
         rig.connect().execute(INSERT)
@@ -143,7 +150,7 @@ def test_a_released_table_gets_no_horizon(rig):
 @using(["psycopg"])
 def test_another_database_does_not_wait(rig):
     rig.sql("DROP DATABASE IF EXISTS tenant", "CREATE DATABASE tenant")
-    other = rig.connect(url=rig.servers.urls["eu"].replace("/app", "/tenant"))
+    other = rig.connect(url=rig.servers.urls["eu"].rpartition("/")[0] + "/tenant")
     for statement in (*POSTGRES_SCHEMA, "CREATE TABLE items (id int, n int)"):
         other.execute(statement)
     rig.instrument(standalone=True)
@@ -210,6 +217,7 @@ def test_a_request_has_one_budget_for_all_its_reads(rig, monkeypatch):
 @pytest.mark.parametrize("is_in_driver", [False, True])
 @using(["postgresql+psycopg2", "postgresql+asyncpg", "mysql+pymysql"])
 def test_sqlalchemy_reads_the_primary_while_its_replica_is_late(rig, is_in_driver):
+    replicate_origin(rig)
     rig.instrument(standalone=True, when_late="primary", is_in_driver=is_in_driver)
     autocommit = rig.servers.is_mysql  # its transactions keep their snapshot
     writer, reader = rig.connect(), rig.connect("us", autocommit=autocommit)
@@ -247,6 +255,7 @@ def test_a_read_that_could_mean_something_else_on_the_primary_waits(rig, setting
 
 @using(["psycopg", "psycopg2", *MYSQL])
 def test_django_reads_the_primary_and_never_loads_grpc(rig, tmp_path):
+    replicate_origin(rig)
     (tmp_path / "rendezvous-rules.toml").write_text(
         f"standalone = true\n[[{'mysql' if rig.servers.is_mysql else 'postgres'}]]\n"
         'service = "shop"\nwhen_late = "primary"\n[[receive]]\nstart_requests = true\n'
