@@ -48,11 +48,12 @@ WITHOUT_EXTRAS = {
 }
 """What works without an extra, by the command that has asked for one."""
 ON_FILES = {
+    ("cluster", "create"),
     ("cluster", "recover"),
     ("snapshot", "inspect"),
     ("snapshot", "restore"),
 }
-"""Subcommands that read the files of a node, and so need the extra `server`."""
+"""Subcommands that read or write the files of a node, and so need the extra `server`."""
 CLICK_MIN = (8, 4)
 """The version that the extra `cli` asks for. An application may have installed an older one."""
 OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert", "--tls-key"}

@@ -25,7 +25,7 @@ def obstacles(account: Account, region: Region) -> list[str]:
     for vpc in account.existing(region, "vpc"):
         inside = {"vpc-id": vpc["id"]}
         for one in listed(ec2, "describe_network_interfaces", "NetworkInterfaces", inside):
-            if one.get("Description", "").startswith(f"ELB net/{groups.name_of(account)}/"):
+            if one.get("Description", "").startswith(f"ELB net/{account.cluster.gateway_group}/"):
                 continue
             if (user := one.get("Attachment", {}).get("InstanceId")) not in own:
                 user = user or one.get("Description") or "unused"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -30,6 +30,9 @@ from rendezvous_raft.types import (
     WaitOutcome,
     identity_text,
 )
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 _APPLY_LAG_MAX = 10_000
 """Committed entries that a healthy node of release 294f089 may still have to apply."""
@@ -316,7 +319,30 @@ def cluster(answer: admin.GetClusterStatusResponse) -> results.ClusterDescriptio
         failed_checks=failed_checks,
         preferred_leader_regions=tuple(answer.preferred_leader_regions),
         preferred_leader_notes=tuple(answer.preferred_leader_notes),
+        security=_security(answer.security) if answer.HasField("security") else None,
     )
+
+
+def _security(security: admin.Security) -> SecurityStatus:
+    from rendezvous_raft.tls.expiry import CertificateExpiry  # noqa: PLC0415 - only for operators
+    from rendezvous_raft.tls.protection import Protection, SecurityStatus  # noqa: PLC0415
+
+    protection = Protection(
+        cluster_id=security.cluster_id,
+        grpc_tls=security.grpc_tls,
+        raft_tls=security.raft_tls,
+        http_tls=security.http_tls,
+        authorization=security.authorization,
+        has_revocation_list=security.has_revocation_list,
+        revoked_count=security.revoked_count,
+        revoked_digest=security.revoked_digest,
+        plain_compat_roles=tuple(security.plain_compat_roles),
+    )
+    certificates = tuple(
+        CertificateExpiry(one.kind, one.expires_at.seconds, one.name, one.host)
+        for one in security.certificates
+    )
+    return SecurityStatus(protection, certificates, tuple(security.warnings))
 
 
 def _failed_checks(answer: admin.GetClusterStatusResponse) -> tuple[str, ...]:
@@ -392,6 +418,8 @@ def _branch(branch: types.BranchDescription) -> results.BranchDescription:
         registered_at=time_of(branch.registered_at),
         status=status_of(branch.status),
         verdict=_VERDICTS.get(branch.verdict),
+        writer=branch.writer,
+        ended_by=tuple(branch.ended_by),
     )
 
 

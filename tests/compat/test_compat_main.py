@@ -321,3 +321,14 @@ async def test_the_functions_of_the_original_benchmark(
     assert (answer.prevented_inconsistency, answer.timed_out) == (True, False)
     after = await main.call("Wait", timeout=300, **reader)
     assert (after.prevented_inconsistency, after.timed_out) == (False, False)
+
+
+async def test_a_wait_that_a_mutual_wait_releases_has_prevented_an_inconsistency(main, server):
+    # semantics: R2
+    of_first, _ = [await a_branch(main, "eu", rid="r", acsl=zone) for zone in "ab"]
+    first = await blocked(server, main.call("Wait", rid="r", acsl="a"))
+    second = asyncio.create_task(main.call("Wait", rid="r", acsl="b"))
+    answer = await first
+    await main.call("CloseBranch", bid=of_first.bid, region="eu")
+    await second
+    assert (answer.prevented_inconsistency, answer.timed_out) == (True, False)

@@ -365,6 +365,25 @@ def test_no_panel_looks_healthy_when_nobody_reports(tmp_path: Path) -> None:
             assert panel["fieldConfig"]["defaults"]["thresholds"]["steps"][0]["color"] != "green"
 
 
+@pytest.mark.slow
+def test_the_overview_covers_all_shards_of_one_cluster(tmp_path: Path) -> None:
+    text = (ROOT / "deploy/grafana/dashboards/overview.json").read_text(encoding="utf-8")
+    panels = json.loads(text.replace("$cluster", "shop"))["panels"]
+    query = {panel["title"]: panel["targets"][0]["expr"] for panel in panels}
+    series = {'rendezvous_subscribers{cluster="shop", service="posts", region="eu"}': "1x60"}
+    for cluster in ("shop", "shop/s2", "shopping"):  # their nodes have the same names
+        series[f'up{{job="rendezvous", role="node", cluster="{cluster}", node="n3"}}'] = "0x60"
+        for labels in (f'cluster="{cluster}", node="{node}"' for node in ("n1", "n2")):
+            series[f"rendezvous_raft_has_leader{{{labels}}}"] = "1x60"
+            series[f'rendezvous_branches_open{{{labels}, region="eu"}}'] = "5x60"
+    results = {
+        query["Nodes down"]: {"{}": 2},
+        query["Open branches"]: {'{region="eu"}': 10},
+        query["Regions without a monitor"]: {"{}": 1},  # s2 has none
+    }
+    check(tmp_path, expecting(series, results))
+
+
 def test_every_alert_has_a_section_with_its_severity() -> None:
     sections = dict(re.findall(r"^### (\w+)\n\n(\w+)\. ", PAGE, re.MULTILINE))
     assert sections == {

@@ -11,7 +11,9 @@ import signal
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -21,11 +23,13 @@ from aiohttp.test_utils import TestServer
 from chromium import Page, chromium
 
 from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
 from rendezvous_raft.devcluster.node_process import fetch_status
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
+from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -33,6 +37,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 SCREENSHOTS = os.environ.get("CONSOLE_SCREENSHOTS")
 REGIONS = ("eu", "us", "ap")
 MARKUP = "<img src=x onerror=alert(1)>"
+OF_S2 = "01J8ABCDEFGHJKMNPQRSTVWXYZ@shard.s2"
 ODD_ID = "a/../b:c@d"
 
 
@@ -52,6 +57,7 @@ async def stack() -> AsyncIterator[AsyncExitStack]:
 async def save(page: Page, name: str) -> None:
     if SCREENSHOTS:
         Path(SCREENSHOTS).mkdir(parents=True, exist_ok=True)
+        await page.evaluate("document.activeElement.blur()")
         await page.screenshot(Path(SCREENSHOTS, f"{name}.png"))
 
 
@@ -66,9 +72,9 @@ def in_background(stack: AsyncExitStack, call) -> asyncio.Task:
     return task
 
 
-async def monitor(client: AsyncClient, service: str, region: str) -> None:
+async def monitor(client: AsyncClient, service: str, region: str, shard: str) -> None:
     """A stand-in for a monitor, which subscribes and closes nothing."""
-    async with aclosing(client.subscribe(service, region, group="monitors")) as events:
+    async with aclosing(client.subscribe(service, region, group="monitors", shard=shard)) as events:
         async for _ in events:
             pass
 
@@ -104,7 +110,8 @@ async def stage_incident(stack: AsyncExitStack, client: AsyncClient) -> asyncio.
     for service in ("post-storage", "timeline", "search-index"):
         for region in REGIONS:
             for _ in range(0 if (service, region) == ("post-storage", "ap") else 2):
-                in_background(stack, monitor(client, service, region))
+                for shard in ("home", "s2"):
+                    in_background(stack, monitor(client, service, region, shard))
     request = {"request_id": "publish-4711"}
     for service, branch_id in (("post-storage", "post-81"), ("timeline", "feed-82")):
         await client.register_branch(service, regions=REGIONS, branch_id=branch_id, **request)
@@ -115,9 +122,7 @@ async def stage_incident(stack: AsyncExitStack, client: AsyncClient) -> asyncio.
     return in_background(stack, wait)
 
 
-async def test_an_operator_sees_an_incident(
-    page: Page, stack: AsyncExitStack, tmp_path: Path
-) -> None:
+async def two_shards(stack: AsyncExitStack, tmp_path: Path) -> tuple[DevCluster, DevCluster]:
     # Long election timeouts keep the leader in its place on a busy machine.
     def command(_node, config: Path) -> list[str]:
         slow = (
@@ -129,27 +134,49 @@ async def test_an_operator_sees_an_incident(
     settings = ClusterSettings(node_count=3, regions=REGIONS, data_dir=tmp_path / "cluster")
     cluster = DevCluster(settings, report=lambda _event: None, command=command)
     await stack.enter_async_context(cluster)
+    small = replace(settings, node_count=1, regions=("eu",), shard="s2")
+    shard = await stack.enter_async_context(DevCluster(small, report=lambda _event: None))
+    await ShardAdmin(AsyncClient, cluster.endpoints).add("s2", shard.endpoints)
+    return cluster, shard
+
+
+async def test_an_operator_sees_an_incident(
+    page: Page, stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    cluster, shard = await two_shards(stack, tmp_path)
     name = (await fetch_status(cluster.nodes[0].http_address))["leader"]
     follower, victim, leader = sorted(cluster.nodes, key=lambda node: node.name == name)
     client = await stack.enter_async_context(AsyncClient(leader.grpc_address))
+    (other,) = shard.nodes
+    await client.register_branch("posts", regions=["eu"], monitored=False, request_id=OF_S2)
     waiting = await stage_incident(stack, client)
 
-    # A follower does not know how another follower is, but it sees the leader's monitors.
-    await page.visit(f"http://{follower.http_address}/console/")
-    await page.text("#members .unknown", victim.name, "unknown")
-    await page.text("#services", "2 monitors", "no monitor seen")
-    await page.text("#waits", f"No wait is blocked at {follower.name}")
-    await save(page, "follower")
-    await page.leave()
-    assert_clean(page, f"http://{follower.http_address}/console/")
-
-    origin = f"http://{leader.http_address}/console/"
+    # A follower shows the other follower, and the monitors and the wait at the leader.
+    origin = f"http://{follower.http_address}/console/"
     await page.visit(f"{origin}#request=publish-4711")
     await page.text("#members .ok", leader.name, follower.name, victim.name, "leader", "lag ")
-    await page.text("#waits-title", f"Blocked waits at {leader.name}")
+    await page.text("#services", "2 monitors", "no monitor seen")
     reason = "post-81 of post-storage is open in ap for"
-    await page.text("#waits", "publish-4711", reason, f"no subscriber at {leader.name}")
+    advice = ("NO SUBSCRIBER: no monitor will close it", "branch close post-81 --region ap")
+    await page.text("#waits", "publish-4711", f"at {leader.name}", reason, *advice)
     await page.text("#request", "1 of 2 branches open", "eu closed after", "ap open for")
+    await page.text("#request", f"wait at {leader.name}", *advice)
+
+    # It also shows another shard, with its requests.
+    await page.text("#members .ok", other.name)
+    await page.evaluate(f"location.hash = new URLSearchParams({{request: {OF_S2!r}}})")
+    await page.text("#request", "shard s2", "1 of 1 branch open", "unmonitored")
+    assert_clean(page, origin)
+    shard.process(other.name).kill()
+    await page.text("#summary .bad", "shard s2 is down", "lags in ap")
+    await page.text("#members .bad", other.name, "DOWN")
+    await page.text("#request", "no node of the shard s2 is ready")
+    await page.text("#services .unknown", "2 monitors")
+    assert await page.text("#services .ok") == ""
+    await page.evaluate("location.hash = 'request=publish-4711'")
+    await page.text("#request", f"wait at {leader.name}")
+    await save(page, "console")
+    assert_clean(page, origin, but="status of 503")
 
     # A frozen member keeps its connections open.
     os.kill(cluster.process(victim.name).pid, signal.SIGSTOP)
@@ -157,33 +184,36 @@ async def test_an_operator_sees_an_incident(
         await page.text("#members .bad", victim.name, "DOWN")
     finally:
         cluster.process(victim.name).kill()
-    await page.text("#members .bad", victim.name, "DOWN", "connection refused")
+    await page.text("#members .bad", victim.name, "DOWN")
     await page.text("#summary .bad", f"{victim.name} in {victim.region} is down", "lags in ap")
     await page.text("#services .bad", "no monitor seen")
-    await save(page, "console")
+    await page.text("#waits", f"no answer from {victim.name}")
     await page.emulate(width=360, scheme="dark")
     assert await page.evaluate("document.documentElement.scrollWidth") == 360
     await save(page, "narrow-dark")
 
-    await client.close_branch("post-81", "ap")
+    await client.close_branch("post-81", "ap", request_id="publish-4711")
     await waiting
     await page.text("#waits", "No wait is blocked")
     await page.text("#request", "0 of 2 branches open")
     assert_clean(page, origin)
 
-    cluster.process(leader.name).kill()
-    await page.text(
-        ".stale #summary .bad", f"{leader.name} does not answer", "what you see is from"
-    )
-    await page.emulate(width=1200)
-    await save(page, "no-answer")
+    await lose_the_rest(page, cluster, leader.name, follower.name)
     assert_clean(page, origin, but="net::ERR_")
 
+
+async def lose_the_rest(page: Page, cluster: DevCluster, leader: str, follower: str) -> None:
     # Without a majority, nothing is green.
-    await page.visit(f"http://{follower.http_address}/console/")
-    await page.text("#summary .bad", f"{follower.name} is not ready", "no leader")
+    cluster.process(leader).kill()
+    await page.emulate(width=1200)
+    await page.text("#summary .bad", "shard home is down")
+    await page.text("#members .bad", "not ready", "no leader")
     assert await page.text(".ok") == ""
     await save(page, "no-majority")
+
+    cluster.process(follower).kill()
+    await page.text(".stale #summary .bad", f"{follower} does not answer", "what you see is from")
+    await save(page, "no-answer")
 
 
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
@@ -211,7 +241,7 @@ async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
     # The focus survives a poll that changes the row.
     await page.evaluate("window.focused = document.activeElement")
     await client.register_branch(MARKUP, regions=["<i>eu"], branch_id="second", **names)
-    await page.text("#waits", "second of")
+    await page.text("#waits", "second of", "branch close second --region '<i>eu'")
     assert await page.evaluate("focused === document.activeElement")
     await page.press("Enter")
     await page.text("#request", ODD_ID, MARKUP, "tag </script><b>tag", "zone <u>")
@@ -240,7 +270,7 @@ async def test_the_console_says_how_to_get_access(
         CertificateSpec("member", "n1"),
         CertificateSpec("client", "v", role=ClientRole.VIEWER),
     ]
-    own, viewer = authority.issue(specs, valid_for=timedelta(days=1))
+    own, viewer = authority.issue(specs, valid_for=timedelta(days=365))
     config = NodeConfig(
         grpc_address="127.0.0.1:0",
         http_address="127.0.0.1:0",
@@ -248,6 +278,7 @@ async def test_the_console_says_how_to_get_access(
         grpc_tls_key=own.key,
         grpc_tls_client_ca=authority.file,
         authorization="enforce",
+        grpc_tls_crl=authority.revocation_file,
         http_tls=http_tls,
     )
     server = await build_server(config)
@@ -275,3 +306,51 @@ async def test_the_console_says_how_to_get_access(
         await page.text("#summary .ok", "sees no problem")
         assert await page.text("#access") == ""
         assert_clean(page, prefix)
+
+
+async def test_the_console_shows_the_certificates_of_another_shard_and_guards_its_requests(
+    page: Page, stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    authority = Authority.open(tmp_path / "certs", cluster_id="rendezvous")
+
+    def issue(spec: CertificateSpec, days: int) -> ClientTlsFiles:
+        (issued,) = authority.issue([spec], valid_for=timedelta(days=days))
+        return ClientTlsFiles(*map(str, (authority.file, issued.certificate, issued.key)))
+
+    async def start(name: str, days: int, authorization: str):
+        files = issue(CertificateSpec("member", name), days)
+        config = NodeConfig(
+            name=name,
+            grpc_address="127.0.0.1:0",
+            http_address="127.0.0.1:0",
+            grpc_tls_cert=files.tls_cert,
+            grpc_tls_key=files.tls_key,
+            grpc_tls_client_ca=authority.file,
+            grpc_tls_crl=authority.revocation_file,
+            authorization=authorization,
+        )
+        server = await build_server(config)
+        await server.start()
+        stack.push_async_callback(server.close)
+        return server
+
+    home, shard = await start("n1", 365, "audit"), await start("n2", 3, "enforce")
+    operator = issue(CertificateSpec("client", "o", role=ClientRole.OPERATOR), 365)
+    connect = partial(AsyncClient, credentials=operator)
+    await ShardAdmin(connect, home.grpc_address).add("s2", shard.grpc_address)
+    client = await stack.enter_async_context(connect(shard.grpc_address))
+    await client.register_branch("posts", regions=["eu"], request_id=OF_S2)
+    spec = CertificateSpec("client", "m", (), ClientRole.MONITOR, ("posts",), ("eu",))
+    watcher = AsyncClient(shard.grpc_address, credentials=issue(spec, 2))
+    in_background(stack, monitor(await stack.enter_async_context(watcher), "posts", "eu", "s2"))
+
+    await page.visit(f"http://{home.http_address}/console/#request={OF_S2}")
+    await page.text("#members li.warn", "n2", "grpc_tls_cert expires")
+    await page.text("#members p.warn", "monitor m", "authorization is audit on n1; enforce on n2")
+    await page.text("#summary .warn", "warnings")
+    await page.text("#services", "posts", "1 monitor")
+    await save(page, "warnings")
+    # n1 shows its page to anybody, so n2 gives it no requests.
+    await page.text("#waits", "The waits of n2 are missing")
+    await page.text("#request", "enforces roles")
+    assert await page.text("#services a") == ""
