@@ -4,8 +4,8 @@
     python scripts/bench_markers.py
     python scripts/bench_markers.py --writes 20000 postgres
 
-Each write is a request of its own, on a real server. The figures do not depend on the speed of the
-machine, except for the rows in PostgreSQL: they are the writes of the last seconds.
+Each write is a request of its own, on a real server. Redis gets a key for each concurrent writer
+and each ten minutes. The rows in PostgreSQL are the writes of the last seconds.
 
 Redis: the exit status is 1 if the markers take 1 MB or more. `cluster` adds the stream for the
 monitors. Its node is the test kit's, in this process.
