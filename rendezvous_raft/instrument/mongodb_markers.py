@@ -103,6 +103,7 @@ class Markers:
             notes.ids = await self._notes()
             now = (await self._command({"hello": 1}))["localTime"]
             notes.clock = ServerClock(int(now.replace(tzinfo=UTC).timestamp() * 1_000))
+        notes.clock.stay_after(horizon.latest(notes.ids))
         return notes
 
     async def tidy(self, notes: Notes) -> None:

@@ -153,9 +153,11 @@ class History:
         _, notes, *now = await _ask(guest, place, [*first, *[("TIME",)] * bool(role.histories)])
         if isinstance(notes, Exception):
             return None, True
-        if not now or isinstance(now[0], Exception):  # A wrong clock must not raise the horizon.
+        now_ms = None if not now or isinstance(now[0], Exception) else int(now[0][0]) * 1_000
+        self.clock, latest = ServerClock(now_ms), text(notes[1] or "")
+        self.clock.stay_after(latest)
+        if now_ms is None:  # A wrong clock must not raise the horizon.
             return notes[0], True
-        self.clock = ServerClock(now_ms := int(now[0][0]) * 1_000)
         limit_ms = now_ms - horizon.AGE_MS
         # The margin allows for another writer that stores a slightly lower horizon afterwards.
         old_ms = limit_ms - COUNTER_MS - horizon.STEP_MS
@@ -163,7 +165,7 @@ class History:
             guest,
             place,
             [
-                ("SET", horizon_key, max(horizon.as_digits(limit_ms), text(notes[1] or ""))),
+                ("SET", horizon_key, max(horizon.as_digits(limit_ms), latest)),
                 ("ZRANGEBYSCORE", registry, 0, old_ms, "LIMIT", 0, horizon.DELETED_AT_ONCE_MAX),
             ],
         )

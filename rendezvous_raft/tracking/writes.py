@@ -28,6 +28,7 @@ from rendezvous_raft.client.evidence import optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.markers import BESIDE
+from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.retries import retries
@@ -56,10 +57,16 @@ def failed_markers() -> dict[str, int]:
 class ServerClock:
     """The time of a server. Horizons follow it, so a wrong clock here must not get into an id."""
 
-    __slots__ = ("_offset_ms",)
+    __slots__ = ("_first_ms", "_offset_ms")
 
     def __init__(self, now_ms: int | None = None) -> None:
         self._offset_ms = None if now_ms is None else now_ms - time.monotonic_ns() // 1_000_000
+        self._first_ms = 0
+
+    def stay_after(self, latest_horizon: str) -> None:
+        """Keeps new ids clear of a horizon that was stored while the server's clock was ahead."""
+        if len(latest_horizon) == horizon.TIME_LENGTH and not latest_horizon.strip(horizon.DIGITS):
+            self._first_ms = max(self._first_ms, horizon.time_ms(latest_horizon) + 1)
 
     @property
     def is_known(self) -> bool:
@@ -70,9 +77,10 @@ class ServerClock:
         """Returns the time of this machine, unless that of the server is far from it."""
         own_ms = time.time_ns() // 1_000_000
         if self._offset_ms is None:
-            return own_ms
+            return max(own_ms, self._first_ms)
         server_ms = time.monotonic_ns() // 1_000_000 + self._offset_ms
-        return own_ms if abs(own_ms - server_ms) <= CLOCK_ERROR_MS_MAX else server_ms
+        is_near = abs(own_ms - server_ms) <= CLOCK_ERROR_MS_MAX
+        return max(own_ms if is_near else server_ms, self._first_ms)
 
     def ulid(self) -> str:
         """Returns the end of a new branch id."""

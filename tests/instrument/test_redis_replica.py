@@ -387,6 +387,21 @@ def test_a_horizon_replaces_old_counters(servers, instrument):
         assert servers.replica.get("a") == b"1"
 
 
+def test_a_horizon_of_a_clock_that_was_ahead_covers_no_new_counter(
+    servers, instrument, monkeypatch
+):
+    key = f"rendezvous:{counters.HORIZON}"
+    servers.primary.set(key, horizon.as_digits(int((time.time() + 86_400) * 1_000)))
+    servers.pause()
+    assert servers.replica.exists(key)
+    monkeypatch.setattr(redis_markers, "_histories", {})
+    with instrument().request():
+        servers.primary.set("a", 1)
+        with pytest.raises(DeadlineExceeded):
+            servers.replica.get("a")
+    servers.primary.delete(key)
+
+
 def test_a_write_that_a_failover_has_lost_is_not_covered_by_the_next(servers, instrument):
     servers.pause()
     with instrument().request(), redis.Redis(HOST, servers.ports[1]) as promoted:

@@ -56,6 +56,16 @@ class SqlInstrumentor(OrderedInstrumentor):
         self.unfit_until_s: dict[Hashable, float] = {}
         """See `primary.UNFIT_S`."""
 
+    @property
+    def writers(self) -> dict[str, tuple[Address, str]]:
+        """The address and `Facts.identity` of each primary. No read relies on an address."""
+        known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))
+        return {
+            address.server: (address, facts.identity)
+            for address, facts in known
+            if facts is not None and not facts.is_read_only
+        }
+
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
         """Returns none: the hooks of each library follow its import."""
         return ()

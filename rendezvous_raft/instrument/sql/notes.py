@@ -28,12 +28,11 @@ _log = logging.getLogger(__name__)
 
 async def origin_of_write(aside: Aside, rule: Rule) -> str:
     """Returns the origin that a context gives a write. The server is asked once a minute."""
-    catalog, schema = aside.catalog, (await aside.facts()).schema(rule)
-    if schema not in catalog.origins:
-        rows = await aside.ask(aside.dialect.notes(schema))
-        catalog.origins[schema] = (
-            await _origin(aside, schema, [row[0] for row in rows or ()])
-        ).text
+    catalog, facts = aside.catalog, await aside.facts()
+    if (schema := facts.schema(rule)) not in catalog.origins:
+        notes = [row[0] for row in await aside.ask(aside.dialect.notes(schema)) or ()]
+        facts.clock.stay_after(horizon.latest(notes))
+        catalog.origins[schema] = (await _origin(aside, schema, notes)).text
     return catalog.origins[schema]
 
 

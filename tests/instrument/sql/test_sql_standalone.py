@@ -148,6 +148,18 @@ def test_a_horizon_replaces_old_markers_for_readers_and_monitors(rig):
 
 
 @using(BOTH)
+def test_a_horizon_of_a_clock_that_was_ahead_covers_no_new_write(rig):
+    note = horizon.HORIZON + horizon.as_digits(int((time.time() + 86_400) * 1_000))
+    rig.sql(f"INSERT INTO rendezvous_branches (branch_id) VALUES ('{note}')")
+    rig.callback(rig.sql, f"DELETE FROM rendezvous_branches WHERE branch_id = '{note}'")
+    replicate_origin(rig)
+    rig.instrument(standalone=True)
+    with request():
+        rig.connect().execute(INSERT)
+        assert is_held(rig.connect("us"))
+
+
+@using(BOTH)
 def test_a_released_table_gets_no_horizon(rig):
     schema = MYSQL_SCHEMA if rig.servers.is_mysql else POSTGRES_SCHEMA
     (comment,) = (one for one in schema if "COMMENT" in one)
