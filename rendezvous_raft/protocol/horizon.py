@@ -38,6 +38,7 @@ TIME_LENGTH = 10
 GENERATED_ID = "-[0-7][0-9A-HJKMNP-TV-Z]{25}$"
 """Finds the end of an id that has a time. Python, SQL and MongoDB read it in the same way."""
 
+_PAIRS = [first + second for first in DIGITS for second in DIGITS]
 _has_time = re.compile(GENERATED_ID).match
 
 
@@ -48,7 +49,8 @@ def as_digits(number: int, length: int = TIME_LENGTH) -> str:
         >>> as_digits(33, 3)
         '011'
     """
-    return "".join([DIGITS[number >> 5 * at & 31] for at in reversed(range(length))])
+    pairs = [_PAIRS[number >> bits & 1023] for bits in range((length - 1) // 2 * 10, -1, -10)]
+    return "".join(pairs)[length % 2 :]
 
 
 def split(branch_id: str) -> tuple[str, str]:

@@ -68,4 +68,5 @@ def tracking(service: str) -> Generator[None]:
 
 def is_tracked(service: str) -> bool:
     """Returns whether a `track` block around the caller tracks the writes of a service."""
-    return any(service in own for own in _tracked.get())
+    blocks = _tracked.get()
+    return bool(blocks) and any(service in own for own in blocks)

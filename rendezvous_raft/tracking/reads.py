@@ -348,8 +348,10 @@ class _Read:
         if time.monotonic() < looks.witness.late_until_s:
             await self._try_primary(source, looks.late(looks.unknown(wanted), wanted))
         absent = await looks.absent(wanted) or await looks.hold(wanted)
+        if not (absent or any(one.needs_wait for one in pending)):
+            return {}
         blocked = {}
-        for needs, own in by_request.items() if absent or self._needs_wait(pending) else ():
+        for needs, own in by_request.items():
             lacking = {one: absent[one] for one in own if one in absent}
             if looks.in_snapshot and (stale := list(filter(needs.has_marker, lacking))):
                 self.problems.append((needs, _stale(source, stale[0])))
@@ -446,10 +448,6 @@ class _Read:
             self.problems.append((needs, problem))
 
     @staticmethod
-    def _needs_wait(pending: Iterable[Needs]) -> bool:
-        return any(one.needs_wait for one in pending)
-
-    @staticmethod
     def _is_optional(needs: Needs) -> bool:
         """Returns whether the named markers decide, because the node could only have added some."""
         return needs.is_complete and not needs.is_mistaken
@@ -474,9 +472,11 @@ class _Read:
         return self._limit_s(needs) - spent_s
 
     def _charge(self) -> None:
+        if not self._has_paused:
+            return
         now_s = time.monotonic()
         is_free = now_s - self._began_s < FREE_S and not (self._proceeds or self.problems)
-        if self._has_paused and not (is_free and not self._rule.primary_after):
+        if not is_free or self._rule.primary_after:
             for budget in {self._budget(one) for one in self._needs}:
                 budget.charge(self._began_s, now_s)
 

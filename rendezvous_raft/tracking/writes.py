@@ -357,7 +357,9 @@ class Ledger:
     def server_of(self, branch_id: str) -> str:
         """Returns the identity of the server that has a write, also an open one. Empty: unknown."""
         write = self._open.get(branch_id)
-        return write._identity if write else self._ended.get(branch_id, (_NOWHERE,))[0]  # noqa: SLF001
+        if write:
+            return write._identity  # noqa: SLF001
+        return self._ended.get(branch_id, (_NOWHERE,))[0]
 
     def is_committed(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write for this process."""

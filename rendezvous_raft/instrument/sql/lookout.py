@@ -173,9 +173,7 @@ class Lookout:
         reader, is_async = self._owner.reader, self._link.is_async
         await reader.wait(rules, self.source(None), is_async=is_async, decides=False)
         if self._was_refused and self._link.status() is not Status.LOST:
-            with ignore(
-                Exception
-            ):  # tidy: allow swallowing: the look in the transaction reports it
+            with ignore(Exception):  # tidy: allow swallowing: the next look reports it
                 async with self._link.reopener()() as other:
                     source = Lookout.on(self._owner, other).source(None)
                     await reader.wait(rules, source, is_async=is_async, decides=False)
