@@ -115,6 +115,26 @@ def test_a_member_without_a_view_is_never_complete(error, by_raft, health, warni
     assert found["waits"]["missing"] == ["n2"]
 
 
+@pytest.mark.parametrize(
+    ("check", "health"), [("certificate: no client can connect", "unknown"), ("disk: full", "down")]
+)
+def test_a_node_whose_certificate_has_expired_does_not_report_others_as_down(check, health) -> None:
+    own = replace(view_of("n3", not_ready=[check], members=[{"name": "n1", "health": "up"}]),
+                  is_own=True)  # fmt: skip
+    n1, s1 = (merging.Answer(n, "eu", n, error=errors.Unavailable("closed")) for n in ("n1", "s1"))
+    home, other = merged([n1, own], [s1])["shards"]
+    assert (home["health"], other["health"], other["members"][0]["health"]) == (health,) * 3
+
+
+def test_a_revoked_node_does_not_report_the_members_that_refuse_it_as_down() -> None:
+    own = view_of("n3", not_ready=["raft: no leader"], members=[{"name": "n1", "health": "down"}])
+    refusing = merging.Answer("n1", "eu", "n1", error=errors.Unauthenticated("n3 is revoked"))
+    (home,) = merged([refusing, own])["shards"]
+    first = home["members"][0]
+    assert (home["health"], first["health"]) == ("unknown", "unknown")
+    assert first["problem"] == "n3 is revoked"
+
+
 @in_virtual_time
 async def test_all_viewers_share_one_answer_for_a_while() -> None:
     answer = pacing.SharedAnswer(iter([b"first", b"second"]).__next__)

@@ -70,6 +70,7 @@ def best(answers: Iterable[Answer]) -> View | None:
 
 def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
     """Returns the members, services and waits of all shards."""
+    shards = _without_own_faults(shards)
     of_shards = [_places(shard) for shard in shards]
     merged: dict[tuple[str, str], View] = {}
     for place in (place for places in of_shards for place in places):
@@ -133,15 +134,34 @@ def _why_undescribed(shard: ShardAnswers, answers: Sequence[Answer]) -> errors.R
 # Members
 
 
+def _without_own_faults(shards: Sequence[ShardAnswers]) -> Sequence[ShardAnswers]:
+    """Counts failed connections as refusals while this node's certificate is not valid.
+
+    Running nodes close such a connection too, so its failure does not show that a node is down.
+    """
+    own = (node.view for shard in shards for node in shard.nodes if node.is_own and node.view)
+    if not any(check.startswith("certificate:") for view in own for check in view["not_ready"]):
+        return shards
+    refusal = errors.Unauthenticated("this node cannot ask it without a valid certificate")
+
+    def corrected(node: Answer) -> Answer:
+        return replace(node, error=refusal) if isinstance(node.error, errors.Unavailable) else node
+
+    return [replace(shard, nodes=tuple(map(corrected, shard.nodes))) for shard in shards]
+
+
 def _shard(shard: ShardAnswers) -> View:
     source = best(shard.nodes)
     listed = {member["name"]: member for member in source["members"]} if source else {}
     members = [_member(node, listed.get(node.name, {})) for node in shard.nodes]
-    healths = {member["health"] for member in members}
+    may_be_ready = any(
+        member["health"] != "down" and not (node.view or isinstance(node.error, errors.Unavailable))
+        for node, member in zip(shard.nodes, members, strict=True)
+    )
     if any(not view["not_ready"] for view in shard.views):
         health = "up"
     else:
-        health = "unknown" if "unknown" in healths else "down"
+        health = "unknown" if may_be_ready else "down"
     return {
         "name": shard.name,
         "state": shard.state,
@@ -163,6 +183,9 @@ def _member(node: Answer, listed: View) -> View:
         problem = "; ".join(node.view["not_ready"]) or None
         health = "not_ready" if problem else "up"
         lag = node.view["lag"] if lag is None else lag
+    elif isinstance(node.error, errors.Unauthenticated):
+        # Its Raft port refuses this node's certificate too, and so it only seems to be down.
+        health, problem = "up" if health == "up" else "unknown", node.reason
     elif not isinstance(node.error, errors.Unavailable):
         # It has refused the call, or is too old to know it. Only Raft has evidence then.
         problem = listed.get("problem") if health == "down" else node.reason
