@@ -289,8 +289,16 @@ def request_tables(request: RequestDescription) -> list[Table]:
     tables = [Table(("request", "status", "branches", "registered", "revision"), (head,))]
     if request.branches:
         rows = tuple(_branch_row(branch) for branch in request.branches)
-        headings = ("service", "branch", "status", "open in", "closed in", "tag", "zone", "parent",
-                    "registered", "kind", "monitored", "subscriptions")  # fmt: skip
+        headings: tuple[str, ...] = (
+            "service", "branch", "status", "open in", "closed in", "tag", "zone", "parent",
+            "registered", "kind", "monitored", "subscriptions",
+        )  # fmt: skip
+        if any(branch.writer or branch.ended_by for branch in request.branches):
+            headings += ("registered by", "ended by")
+            rows = tuple(
+                (*row, branch.writer, ", ".join(branch.ended_by))
+                for row, branch in zip(rows, request.branches, strict=True)
+            )
         tables.append(Table(headings, rows, title="branches"))
     if request.waiters:
         waiters = tuple(_waiter_row(waiter) for waiter in request.waiters)

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rendezvous_raft.cli.all_nodes import AskedNode, RequestReport
-from rendezvous_raft.cli.request_views import COLUMNS, tree_lines
+from rendezvous_raft.cli.request_views import COLUMNS, request_tables, tree_lines
 from rendezvous_raft.cli.request_wait import explanation_lines
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.client import results
@@ -224,6 +224,13 @@ def test_colors_only_where_they_are_wanted(
             app, arguments, obj=Session(connect=cluster.connect), env=env, color=terminal
         )
         assert ("\x1b[" in outcome.stdout) is (colored and terminal)
+
+
+def test_plain_columns_name_the_writer_and_who_has_ended_a_branch() -> None:
+    branches = (branch("b1", writer="app", ended_by=("alice", "app")), branch("b2"))
+    found, without = (request_tables(description(branches=branches[i:]))[1] for i in (0, 1))
+    assert found.headings == (*without.headings, "registered by", "ended by")
+    assert [row[-2:] for row in found.rows] == [("app", "alice, app"), ("", "")]
 
 
 def seen_by(node: str, **changes: object) -> results.RequestDescription:
