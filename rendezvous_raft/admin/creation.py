@@ -114,7 +114,11 @@ def create(directory: Path, layout: Layout) -> Creation:
     """
     if not layout.members_of(HOME):
         raise ValueError("a cluster needs at least one member in its home shard; give --member")
-    before = read_layout(directory, cluster_id=layout.cluster_id)
+    stored = read_layout(directory, cluster_id=layout.cluster_id)
+    if not stored.members:
+        _check_no_member_is_forgotten(directory, layout)
+    before = _already_written(directory, stored)
+    layout = layout.joining(before)
     watches = _read_watches(directory, layout) if layout.monitors else []
     plans = [
         *(_member(layout, member) for member in layout.members),
@@ -122,7 +126,7 @@ def create(directory: Path, layout: Layout) -> Creation:
         *(_client(layout, client, ClientRole.CLIENT) for client in layout.clients),
         _client(layout, Client(name=OPERATOR), ClientRole.OPERATOR),
     ]
-    authority = _open_authority(directory, layout, is_new=not before.members)
+    authority = _open_authority(directory, layout, is_new=not stored.members)
     revoked = _issue(authority, [plan.certificate for plan in plans])
     wheel = installed_wheel()
     written = tuple(_write_directory(directory, plan, authority, wheel) for plan in plans)
@@ -139,8 +143,45 @@ def create(directory: Path, layout: Layout) -> Creation:
         for region in dict.fromkeys(watch.region for watch, _ in watches)
         if not watched & {region, None}
     ]
+    warnings += _warnings_about(plans, layout)
     commands = _next_commands(directory, layout, before, zip(plans, written, strict=True))
     return Creation(written, tuple(warnings), tuple(commands))
+
+
+def _check_no_member_is_forgotten(directory: Path, layout: Layout) -> None:
+    """Refuses to found a second cluster with the name and the authority of an existing one."""
+    found = {unit.parent.name for unit in directory.glob("*/rendezvous.service")}
+    if forgotten := sorted(found - {member.name for member in layout.members}):
+        raise ValueError(
+            f"{directory} has the members {', '.join(forgotten)}, but {LAYOUT_FILE} is missing or"
+            " lists none, so the given members would found a second cluster; restore"
+            f" {directory / LAYOUT_FILE}, or give all members again"
+        )
+
+
+def _already_written(directory: Path, stored: Layout) -> Layout:
+    """Returns the layout without the members that were typed into it after the last run."""
+    members = tuple(
+        member
+        for member in stored.members
+        if (directory / member.name).exists() or (directory / f"certs/{member.name}.pem").exists()
+    )
+    return stored.model_copy(update={"members": members})
+
+
+def _warnings_about(plans: Sequence[_Plan], layout: Layout) -> Iterator[str]:
+    """Yields what is valid in a layout, but may not be what the operator wants."""
+    first: dict[tuple[str, str], str] = {}
+    for plan in (one for one in plans if one.unit):
+        name = plan.certificate.name
+        if (other := first.setdefault((plan.unit, plan.host.lower()), name)) != name:
+            yield (
+                f"{other} and {name} are both on {plan.host}, but install.sh can run only one"
+                f" {plan.kind} on a machine"
+            )
+    settings = inputs.with_known_keys(layout.settings, ["authorization"])
+    if (mode := settings.get("authorization", "enforce")) != "enforce":
+        yield f"settings.authorization is {mode}, so every certificate allows every call"
 
 
 # What each directory contains
@@ -287,6 +328,8 @@ def _issue(authority: Authority, specs: Sequence[CertificateSpec]) -> list[str]:
         and int(read_certificates(file)[0].serial, 16) in serials
     ]
     due = [one for one in specs if one.name not in revoked and machines.is_outdated(authority, one)]
+    for spec in due:
+        authority.keep_copy(spec.name)
     authority.issue(due, valid_for=machines.CERTIFICATE_LIFETIME, replace=True)
     return revoked
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -33,6 +34,9 @@ def _check_host(text: str) -> str:
     host = text.strip("[]")
     with suppress(ValueError):
         check_dialable(str(Address(host, 1)))
+        # No host name ends in a number. Resolvers read `10.0.1` or `10.0.1.010` as other addresses.
+        if ":" in host or host.rstrip(".").rpartition(".")[2].isdigit():
+            ipaddress.ip_address(host)
         if not host.startswith(("-", ".")) and ".." not in host:
             return host
     raise ValueError(f"must be a host name or IP address of one machine, not {text!r}")
@@ -108,7 +112,6 @@ class Layout(SettingsTable):
             ValueError: The entries contradict each other.
         """
         known = {member.name: member for member in self.members}
-        founded = {member.shard for member in self.members}
         added = []
         for member in members:
             old = known.get(member.name)
@@ -117,8 +120,7 @@ class Layout(SettingsTable):
                     f"{old.name} is in the region {old.region} of the shard {old.shard}; repeat"
                     " these, or choose another name"
                 )
-            joins = old.join if old else member.shard in founded
-            added.append(member.model_copy(update={"join": joins}))
+            added.append(member.model_copy(update={"join": old.join}) if old else member)
         return Layout.model_validate(
             {
                 **dict(self),
@@ -127,6 +129,17 @@ class Layout(SettingsTable):
                 "clients": _replaced(self.clients, clients),
             }
         )
+
+    def joining(self, before: Layout) -> Layout:
+        """Returns the layout in which each new member joins, if its shard had members before."""
+        known = {member.name for member in before.members}
+        members = tuple(
+            member.model_copy(update={"join": True})
+            if member.name not in known and before.members_of(member.shard)
+            else member
+            for member in self.members
+        )
+        return self.model_copy(update={"members": members})
 
     def members_of(self, shard: str) -> list[Member]:
         """Returns the members of one shard."""

@@ -444,6 +444,14 @@ def revoke(
         "it takes effect on each node whose setting grpc_tls_crl names a copy of it, for clients"
         " and for members"
     )
+    for file in files:
+        if earlier := signing.valid_copies(file.stem, listed):
+            options = ["--out", str(out), *(["--crl", str(crl)] if crl else [])]
+            command = shlex.join(["rendezvous", "cert", "revoke", *options, *map(str, earlier)])
+            session.note(
+                f"warning: earlier certificates of {file.stem} are still valid; to revoke them,"
+                f" run `{command}`"
+            )
 
 
 def _serial(text: str) -> int:

@@ -218,6 +218,23 @@ class Authority:
         prepared = [(spec, *self._sign(spec, valid_for)) for spec in specs]
         return tuple(self._write(*parts, replace=replace) for parts in prepared)
 
+    def keep_copy(self, name: str) -> None:
+        """Copies a certificate, if it exists, so that it can be revoked after it was replaced."""
+        file = self.directory / f"{name}.pem"
+        if file.exists():
+            copy = self.directory / "replaced" / name / f"{read_certificates(file)[0].serial}.pem"
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(file.read_bytes())
+
+    def valid_copies(self, name: str, revoked: frozenset[int]) -> list[Path]:
+        """Returns the files of `keep_copy` whose certificates are neither expired nor revoked."""
+        files = sorted((self.directory / "replaced" / name).glob("*.pem"))
+        return [
+            file
+            for file, (found, *_) in zip(files, map(read_certificates, files), strict=True)
+            if found.not_after > datetime.now(UTC) and int(found.serial, 16) not in revoked
+        ]
+
     def serial_of(self, file: Path) -> int:
         """Returns the serial number of the first certificate in a PEM file.
 

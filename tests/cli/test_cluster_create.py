@@ -18,6 +18,7 @@ from rendezvous_raft.cli.app import app
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.certificates import read_certificates
 from rendezvous_raft.tls.identity import identity_of
+from rendezvous_raft.tls.revocation import read_lists
 
 GUIDE = (Path(__file__).resolve().parents[2] / "deploy/README.md").read_text(encoding="utf-8")
 THREE = "--member eu-1=10.0.1.10@eu --member us-1=10.0.2.10@us --member ap-1=10.0.3.10@ap"
@@ -97,7 +98,7 @@ def test_another_run_changes_only_what_is_due():
     ending = CertificateSpec("member", "us-1", ("10.0.2.10",))
     Authority.open(Path("shop/certs")).issue([ending], valid_for=timedelta(days=80), replace=True)
     create("--member ap-1=new.example@ap")
-    changed = {file.name for file, content in files().items() if content != before[file]}
+    changed = {file.name for file, content in files().items() if content != before.get(file)}
     assert {"us-1.pem", "ap-1.pem"} <= changed
     assert not {"eu-1.pem", "ca.pem"} & changed
     renewed = read_certificates(Path("shop/us-1/us-1.pem"))[0]
@@ -134,6 +135,49 @@ def test_a_run_never_undoes_a_revocation():
     assert "would not trust another authority" in create(status=2)
 
 
+def test_revoking_names_the_replaced_certificates_that_are_still_valid():
+    create("--member a=10.0.0.1 --monitor m=10.0.0.2")
+    installed = read_certificates(Path("shop/m/m.pem"))[0].serial
+    create("--monitor m=10.0.0.2@eu")
+    revoke = ["cert", "revoke", "shop/certs/m.pem"]
+    command = re.search(r"still valid.*`rendezvous (.*)`", CliRunner().invoke(app, revoke).output)
+    assert CliRunner().invoke(app, shlex.split(command[1])).exit_code == 0
+    (listed,) = read_lists(Path("shop/certs/ca.crl"))
+    assert int(installed, 16) in {entry.serial_number for entry in listed}
+    assert "still valid" not in CliRunner().invoke(app, revoke).output
+
+
+def test_a_lost_layout_does_not_found_a_second_cluster():
+    create(THREE)
+    whole = files()
+    Path("shop/cluster.toml").unlink()
+    before = files()
+    assert "has the members ap-1, eu-1, us-1" in create("--member eu-2=10.0.1.11@eu", status=2)
+    assert files() == before
+    create(THREE)
+    assert files() == whole
+
+
+def test_a_member_that_is_typed_into_the_layout_joins():
+    create("--member a=10.0.0.1")
+    shutil.rmtree("shop/a")
+    with Path("shop/cluster.toml").open("a", encoding="utf-8") as file:
+        file.write('[[members]]\nname = "b"\nhost = "10.0.0.2"\n')
+    assert "cluster add b " in create()
+    assert "cluster add" not in create()
+    assert [settings_of(name).get("join") for name in "ab"] == [None, True]
+
+
+def test_shared_machines_and_roles_that_are_not_enforced_cause_warnings():
+    assert "warning" not in create("--member a=h --monitor m=h")
+    with Path("shop/cluster.toml").open("a", encoding="utf-8") as file:
+        file.write('[settings]\nauthorization = "off"\n')
+    output = create("--member b=h:7700 --monitor n=h:7790")
+    assert "a and b are both on h, but install.sh can run only one member" in output
+    assert "m and n are both on h, but install.sh can run only one monitor" in output
+    assert "authorization is off" in output
+
+
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -141,6 +185,10 @@ def test_a_run_never_undoes_a_revocation():
         ("--member a", "host"),
         ("--member a=fd00::1", "in brackets"),
         ("--member a=0.0.0.0", "of one machine"),  # tidy: allow all-interfaces: it is refused
+        ("--member a=10.0.1.256", "of one machine"),
+        ("--member a=10.0.1", "of one machine"),
+        ("--member a=10.0.1.010", "of one machine"),
+        ("--member a=[fd00::1::2]", "of one machine"),
         ("--member a=-oProxy", "of one machine"),
         ("--member ../a=h", "letters, digits"),
         ("--member a=h:80", "port"),
