@@ -68,7 +68,10 @@ class Answer(NamedTuple):
             if body.startswith(_GZIP):
                 body = gzip.GzipFile(fileobj=io.BytesIO(body)).read(bytes_max)
             elif self.is_compressed:
-                body = zlib.decompressobj().decompress(body, bytes_max)
+                # Some servers omit the zlib header (RFC 9110, section 8.4.1.2).
+                has_header = int.from_bytes(body[:2]) % 31 == 0 and body[:1] and body[0] & 15 == 8
+                window = zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS
+                body = zlib.decompressobj(window).decompress(body, bytes_max)
         lines = _VALIDATORS.findall(self.headers) if with_validators else []
         return b"".join((*lines, body[:bytes_max]))
 

@@ -78,6 +78,8 @@ class Verdict:
             lines.append(_MEANINGS[Kind(kind)])
             for example in list(examples.values())[:SHOWN_MAX]:
                 lines += (f"  {line}" for line in _described(example))
+        problems = {url: state["problem"] for url, state in self.states.items() if state}
+        lines += (f"{url} is out of service: {why}" for url, why in problems.items() if why)
         if found.keys() - {Kind.READ, Kind.REPLAY}:
             verdict = "the application did not behave deterministically in its writes."
         elif found:
@@ -87,6 +89,8 @@ class Verdict:
             )
         elif any(state.get("differences") for state in self.states.values()):
             verdict = "the application did not behave deterministically. See the replicas' logs."
+        elif problems and all(problems.values()):
+            verdict = "none, because no replica serves."
         elif count:
             verdict = (
                 f"the application behaved deterministically in {count} request{'s' * (count > 1)}."

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import gzip
 import zlib
+from types import SimpleNamespace
 
 import pytest
 from django.utils.text import compress_string
 
 from rendezvous_raft.replicate.differences import Sample, excerpts, request_line
 from rendezvous_raft.replicate.messages import Answer
+from rendezvous_raft.replicate.verdict import Verdict
 
 pytestmark = pytest.mark.slow  # it needs Django
 
@@ -27,6 +29,8 @@ def test_answers_are_compared_after_decompression():
     assert content(compress_string(text, max_random_bytes=100)) == text
     assert content(gzip.compress(text[:9], mtime=1) + gzip.compress(text[9:], 1)) == text
     assert content(zlib.compress(text), b"Content-Encoding: deflate\r\n") == text
+    assert content(zlib.compress(text, wbits=-15), b"Content-Encoding: deflate\r\n") == text
+    assert content(b"", b"Content-Encoding: deflate\r\n") == b""
     assert content(gzip.compress(bytes(10**7)), bytes_max=5) == bytes(5)
     cut = gzip.compress(text)[:-9]
     assert content(cut) == cut
@@ -65,3 +69,20 @@ def test_a_report_hides_secrets(page, secret):
 def test_a_request_is_named_without_its_secrets():
     assert request_line(b"GET /u/cal/1.ics?key=a HTTP/1.1\r\nCookie: b") == "GET /u/cal/1.ics"
     assert request_line(b"PUT http://u:p@h/reset/9f86d081884c7d659a2f HTTP/1.1") == "PUT /reset/***"
+
+
+@pytest.mark.parametrize(
+    ("other", "verdict"),
+    [("catching up", "none, because no replica serves"), (None, "deterministically in 5 requests")],
+)
+async def test_the_verdict_names_replicas_that_are_out_of_service(other, verdict):
+    def stand_in(url, problem):
+        async def fetch_state():
+            return {"command_version": 2, "compared_index": 5, "problem": problem}
+
+        return SimpleNamespace(url=url, fetch_state=fetch_state)
+
+    judge = Verdict([stand_in("http://a", "the worker has ended"), stand_in("http://b", other)])
+    await judge.collect()
+    assert judge.lines()[0] == "http://a is out of service: the worker has ended"
+    assert verdict in judge.lines()[-1]
