@@ -80,6 +80,8 @@ RECENT_MS = 10_000
 ABORT_S = (0.5, 2.0)
 """A server error that took longer than the first time may come from a worker that its master has
 aborted. Such a worker ends within the second time."""
+ROUTINE_REPEATS = 2
+"""A server replaces its workers as a routine if that many recoveries in a row end one again."""
 LATE_WRITE_S = 0.05
 LATE_CHECK_EVERY_S = 0.25
 
@@ -122,8 +124,10 @@ class Delivery:
         self._skipped = 0
         self._crashed_at = 0
         self._worker_ended_at = -math.inf
+        self._worker_repeats = 0
+        """The recoveries in a row that have ended a worker no later than before."""
         self._replaces_workers = False
-        """Whether the server ends its workers as a routine, and the files have their state."""
+        """Whether the server ends its workers as a routine."""
         self._healings, self._healed_s = 0, 0.0
         self._late_check_s = 0.0
         self._begin_life(0)
@@ -143,6 +147,9 @@ class Delivery:
         self._stall: str | None = None
         self._is_saving = False
         self._app_index = 0
+        self._has_written = False
+        self._first_files: dict[str, tuple[int, int]] | None = None
+        """The files before the first request of this life. None once they have changed."""
 
     # For the proxy and the relay
 
@@ -391,6 +398,7 @@ class Delivery:
     async def _deliver_all(self) -> None:
         await self._log.activate()  # a new cluster compares from its first request on
         target = self._log.history.last
+        self._first_files = self._app.files() if self._app.workers.pids else {}
         self._problem = f"catching up from request {self.delivered} to {target}"
         if self._failures > 1:
             self._problem += f", after {self._failures} failures of the application"
@@ -495,6 +503,7 @@ class Delivery:
                 await asyncio.wait_for(self._until(self._ending), ABORT_S[1])
             if ending := self._ending():
                 raise self._crash(f"it {ending}")
+        self._has_written |= answer.status < 400 and not is_read(request.message)
         self._check_workers()  # or the answer may come from an empty successor
         return answer, await self._comparison.digest(request.message, answer)
 
@@ -531,21 +540,37 @@ class Delivery:
     def _check_workers(self) -> None:
         """Raises `Broken` if a worker has ended, and may have taken state with it."""
         workers = self._app.workers
+        if self._replaces_workers:
+            workers.add_siblings()  # a successor can live shorter than a tick
         if not (ended := workers.ended()):
             return
+        if self._failure:
+            raise Broken(self._failure)  # several tasks may see one end, which counts once
         # A server that replaces its worker after a number of requests does so in each recovery.
-        is_routine = self.delivered <= self._worker_ended_at + 1
-        self._replaces_workers |= is_routine and self._config.snapshot_directory
-        if self._replaces_workers:
+        is_repeat = self.delivered <= self._worker_ended_at + 1
+        self._worker_repeats = self._worker_repeats + 1 if is_repeat else 0
+        self._worker_ended_at = max(self._worker_ended_at, self.delivered)
+        repeats_min = 1 if self._config.snapshot_directory else ROUTINE_REPEATS
+        if self._worker_repeats >= repeats_min and not self._replaces_workers:
+            self._replaces_workers = True
+            self._logger.warning("application_replaces_workers", request=self.delivered)
+        if self._replaces_workers and self._may_lose_memory():
             workers.forget_ended()
             return
-        self._worker_ended_at = self.delivered
         self._failure = (
             f"the worker {ended[0]} of the application has ended, and its memory is lost. If the"
             " server replaces its workers, as with --max-requests, turn that off, or keep the state"
-            " in files and set snapshot_directory"
+            " in files in the working directory"
         )
         raise Broken(self._failure)
+
+    def _may_lose_memory(self) -> bool:
+        """Returns whether the successor of a worker finds the effect of the writes in files."""
+        if self._config.has_snapshots:
+            return self._config.snapshot_directory
+        if self._first_files is not None and self._first_files != self._app.files():
+            self._first_files = None
+        return self._first_files is None or not self._has_written
 
     def _crash(self, reason: str) -> Broken:
         index = self._sent

@@ -95,10 +95,33 @@ async def test_a_request_at_which_every_worker_is_aborted_loses_nothing(tmp_path
 
 
 @pytest.mark.long
-async def test_a_server_may_replace_its_workers_if_the_state_is_in_files(tmp_path, gunicorn):
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("snapshots", [True, False])
+async def test_a_server_may_replace_its_workers_if_the_state_is_in_files(
+    tmp_path, gunicorn, snapshots
+):
     command = (*gunicorn, "--max-requests", "3")
-    async with running(tmp_path, 1, command, snapshot_directory=True) as (only,):
+    async with running(tmp_path, 1, command, snapshot_directory=snapshots) as (only,):
         assert [await count(only, "/file", key) for key in range(10)] == list(range(1, 11))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+async def test_a_replaced_worker_never_hides_the_loss_of_writes_in_memory(tmp_path, gunicorn):
+    async with running(tmp_path, 1, (*gunicorn, "--max-requests", "3")) as (only,):
+        for _ in range(8):  # reads leave nothing to lose
+            assert (await until_answered(only.address, "GET /missing")).status == 404
+        pid = only.state["pid"]
+
+        async def write_more_than_a_worker_takes():
+            for key in range(4):
+                assert await count(only, "/memory", key) == key + 1
+
+        writing = asyncio.create_task(write_more_than_a_worker_takes())
+        await until(lambda: writing.done() or only.state["pid"] != pid)
+        assert not writing.done(), writing.exception()
+        writing.cancel()
+        await asyncio.wait([writing])
 
 
 @pytest.mark.timeout(180)  # it starts six Python processes
