@@ -421,7 +421,9 @@ class Delivery:
                 with closing(self._spare):
                     end = self.delivered + BATCH_MAX
                     while self.delivered < (last := min(end, self._log.history.last)):
-                        self._spare.is_wanted = self.delivered + 1 < last
+                        # A worker that retires closes the connections that it has accepted.
+                        has_next = self.delivered + 1 < last
+                        self._spare.is_wanted = has_next and not self._replaces_workers
                         await self._deliver(self.delivered + 1)
                 await self._check_app_index()
 
@@ -521,7 +523,8 @@ class Delivery:
             await asyncio.sleep(DYING_S)
         if (ending := self._ending()) or not await self._app.is_listening():
             raise self._crash(f"it {ending}" if ending else reason)
-        if index <= comparison.replay_end and self._app.is_child and not self._config.is_strict:
+        is_replay = index <= comparison.replay_end and self._app.is_child
+        if is_replay and not (self._config.is_strict or self._replaces_workers):
             return NO_ANSWER  # another recovery would give the same
         comparison.add(index, NO_ANSWER)
         with suppress(TimeoutError):

@@ -29,6 +29,10 @@ def in_memory():
 
 @app.post("/file")
 def in_file():
+    if (sign := pathlib.Path(__file__).with_name("drop_once")).exists():
+        sign.unlink()
+        flask.request.environ["gunicorn.socket"].shutdown(2)
+        return ""
     file.write_text((file.read_text() if file.exists() else "") + "x")
     return str(len(file.read_text()))
 
@@ -103,6 +107,10 @@ async def test_a_server_may_replace_its_workers_if_the_state_is_in_files(
     command = (*gunicorn, "--max-requests", "3")
     async with running(tmp_path, 1, command, snapshot_directory=snapshots) as (only,):
         assert [await count(only, "/file", key) for key in range(10)] == list(range(1, 11))
+        (tmp_path / "drop_once").touch()  # stands in for a retiring worker of uvicorn
+        os.kill(only.state["pid"], signal.SIGKILL)
+        await until(lambda: not (tmp_path / "drop_once").exists())
+        assert await count(only, "/file", "after the replay") == 11
 
 
 @pytest.mark.long
