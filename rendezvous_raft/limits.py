@@ -16,6 +16,8 @@ from dataclasses import dataclass
 
 ID_BYTES_MAX = 128
 """Bytes of a request or branch id. Fits a UUID, a ULID with a prefix, or a path."""
+GENERATED_ID = "-[0-7][0-9A-HJKMNP-TV-Z]{25}$"
+"""Finds the end of an id that has a time. Python, SQL and MongoDB read it in the same way."""
 ID_ALPHABET = r"[A-Za-z0-9_.:/@-]"
 """Characters allowed in ids. All are safe in URLs, metric exemplars, SQL text and Redis keys."""
 NODE_NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.client import hooks
 from rendezvous_raft.client._policy import RetryPolicy
 from rendezvous_raft.client.arguments import (
     AttemptEnded,
@@ -23,6 +22,7 @@ from rendezvous_raft.client.arguments import (
 from rendezvous_raft.context import RequestScope
 
 if TYPE_CHECKING:
+    from rendezvous_raft.client import hooks
     from rendezvous_raft.client._async_client import AsyncClient
     from rendezvous_raft.client._sync_client import Client
 
@@ -45,6 +45,8 @@ _MODULES = {"AsyncClient": "_async_client", "Client": "_sync_client"}
 
 
 def __getattr__(name: str) -> object:
+    if name == "hooks":
+        return importlib.import_module(f"{__name__}.hooks")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value: object = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

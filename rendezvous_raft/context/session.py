@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -21,9 +22,9 @@ from rendezvous_raft.context.value import (
 )
 from rendezvous_raft.errors import LimitExceeded
 from rendezvous_raft.limits import (
+    GENERATED_ID,
     StateLimits,
 )
-from rendezvous_raft.protocol.horizon import split
 
 EARLIER_PATIENCE_S = 2.0
 """How long a called service waits for the markers that its caller has taken from a cookie."""
@@ -425,7 +426,7 @@ class Session:
                 if branch_id not in registrations:
                     progress.own[branch_id] = None
                 registrations[branch_id] = registrations.get(branch_id, 0) + 1
-                progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
+                progress.unnamed[_service_of(branch_id)] = None
                 progress.changes += 1
                 if begun is not None:
                     begun[branch_id] = None
@@ -550,7 +551,7 @@ class Session:
             if branch_id in progress.markers:
                 continue
             if not is_placeholder(branch_id):
-                progress.unnamed[split(branch_id)[0] or ANY_SERVICE] = None
+                progress.unnamed[_service_of(branch_id)] = None
             elif lineage is None:  # a lineage covers what a placeholder stands for
                 progress.unnamed[ANY_SERVICE] = None
 
@@ -570,6 +571,12 @@ class Session:
 def is_placeholder(branch_id: str) -> bool:
     """Returns whether a branch stands for others, for which a context had no room."""
     return branch_id == UNCONFIRMED or branch_id.startswith(SUMMARY_SERVICE)
+
+
+def _service_of(branch_id: str) -> str:
+    """Returns `<service>-` if the SDK has made the id, or else `ANY_SERVICE`."""
+    end = re.search(GENERATED_ID, branch_id)
+    return branch_id[: end.start() + 1] if end else ANY_SERVICE
 
 
 def _foreign_branch(cluster_identity: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.errors import OperationFailure, PyMongoError
 
+from rendezvous_raft.limits import GENERATED_ID
 from rendezvous_raft.markers import (
     MARKER_TABLE,
     MONGODB_BRANCHES,
@@ -127,7 +128,7 @@ class Markers:
             notes.ids = await self._notes()
         is_old = {
             MONGODB_WRITTEN_AT: {"$lt": _date(horizon.time_ms(latest))},
-            "_id": {"$regex": horizon.GENERATED_ID},
+            "_id": {"$regex": GENERATED_ID},
         }
         found = await self._find(is_old, horizon.DELETED_AT_ONCE_MAX)
         if old := horizon.covered([one["_id"] for one in found], latest):

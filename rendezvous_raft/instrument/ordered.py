@@ -73,6 +73,7 @@ class OrderedInstrumentor(Instrumentor):
         super().__init__(rules, **clients)
         self._served: dict[str, list[Rule]] = {}
         """The rules of each server."""
+        self._served_by = self.rules
         self._unmatched_servers = Unmatched(self.rules, "servers")
 
     def instrument(self) -> Self:
@@ -94,9 +95,9 @@ class OrderedInstrumentor(Instrumentor):
     def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]:
         """Returns the rules for data with these names on a server. None: it may be any data."""
         self._unmatched_servers.note([server, server.rpartition("/")[0]])
+        if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
+            self._served, self._served_by = {}, self.rules
         if (served := self._served.get(server)) is None:
-            if len(self._served) >= SERVERS_MAX:
-                self._served = {}
             served = self._served[server] = [one for one in self.rules if one.serves(server)]
         named = None if names is None else self.matching(names)
         return [

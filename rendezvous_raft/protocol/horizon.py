@@ -20,6 +20,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
+from rendezvous_raft.limits import GENERATED_ID
+
 AGE_MS = 3_600_000
 """How far the horizon lies back. A write must be committed within this time after it has begun."""
 STEP_MS = 300_000
@@ -35,8 +37,6 @@ DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 """Those of a ULID. They sort as their values do, so times can be compared as text."""
 ULID_LENGTH = 26
 TIME_LENGTH = 10
-GENERATED_ID = "-[0-7][0-9A-HJKMNP-TV-Z]{25}$"
-"""Finds the end of an id that has a time. Python, SQL and MongoDB read it in the same way."""
 
 _PAIRS = [first + second for first in DIGITS for second in DIGITS]
 _has_time = re.compile(GENERATED_ID).match

@@ -136,9 +136,10 @@ class Reader:
                 session.reads = _Memory()
             witness = source.witness if source and not source.snapshot else None
             for rule in rules:
-                if witness is not None and witness.is_settled(session, rule.service):
+                if witness and rule.trust_connection and witness.is_settled(session, rule.service):
                     continue
-                read = _Read(session, rule, self._clusters[is_async], is_async=is_async)
+                cluster = self._clusters[is_async]
+                read = _Read(session, rule, cluster, is_async=is_async, decides=decides)
                 if source is None:
                     await read.wait_for_monitors()
                 elif await read.wait(source):
@@ -150,11 +151,15 @@ class Reader:
         return False
 
     async def has_markers(self, rule: Rule, source: Source, markers: Mapping[str, str]) -> bool:
-        """Returns whether a server has all of these markers, and so is a place to move to."""
+        """Returns whether a primary has one of these markers, and so the data of the replica.
+
+        It may lack others, which are not committed yet, or which a failover has lost.
+        """
         session = current_session()
         assert session is not None  # noqa: S101 - only a read that waits can move
         looks = _Looks(session, rule, source)
-        return not await looks.absent(markers) and looks.witness.foreign.isdisjoint(markers)
+        absent = await looks.absent(markers)
+        return any(one not in absent and one not in looks.witness.foreign for one in markers)
 
 
 class _Looks:
@@ -266,9 +271,16 @@ class _Read:
     """One read of the data of one rule."""
 
     def __init__(
-        self, session: Session, rule: Rule, cluster: Cluster | None, *, is_async: bool
+        self,
+        session: Session,
+        rule: Rule,
+        cluster: Cluster | None,
+        *,
+        is_async: bool,
+        decides: bool,
     ) -> None:
         self._session, self._rule, self._is_async = session, rule, is_async
+        self._decides = decides
         self._memory: _Memory = session.reads
         self._proceeds = session.proceeds or rule.on_timeout == "proceed"
         self._began_s = time.monotonic()
@@ -276,7 +288,9 @@ class _Read:
         self._earlier = earlier = session.earlier
         requests = (session, *earlier.sessions) if earlier else (session,)
         self._needs = [
-            Needs(one, rule, cluster, self._memory.asked) for one in requests if not one.is_blank
+            Needs(one, rule, None if self._is_passed_on(one) else cluster, self._memory.asked)
+            for one in requests
+            if not one.is_blank
         ]
         self.problems: list[tuple[Needs, RendezvousError]] = []
         """The requests for whose writes the read has no evidence."""
@@ -313,7 +327,7 @@ class _Read:
 
     async def wait_for_monitors(self) -> None:
         """Waits at the node until the branches are closed."""
-        for needs in self._needs:
+        for needs in (one for one in self._needs if not self._is_passed_on(one.session)):
             key = needs.session, self._rule.service, ""
             given_up = self._earlier.awaited if self._earlier and self._is_cookie(needs) else set()
             if key not in given_up and (
@@ -406,7 +420,11 @@ class _Read:
         """Returns the error of a request for whose writes the read does not wait any longer."""
         first = next(iter(lacking), "of a request that the cluster no longer holds")
         is_blind = bool(lacking) and set(lacking.values()) == {Absence.NO_LOOK}
-        can_look = self._rule.trust_connection and not isinstance(looks.failure, RuntimeError)
+        # A look that has failed, as for a missing table, is repeated only to avoid an error.
+        is_final = isinstance(looks.failure, RuntimeError) or (
+            looks.failure is not None and (self._proceeds or self._is_cookie(needs))
+        )
+        can_look = self._rule.trust_connection and not is_final
         is_old = (
             self._is_cookie(needs)
             and self._rule.when_late == "primary"
@@ -439,7 +457,8 @@ class _Read:
     ) -> None:
         """Reports a server that lacks a closed write, but may hold other data."""
         if unclear := [one for one in lacking if lacking[one] is Absence.UNCLEAR]:
-            looks.witness.foreign.update(unclear)
+            if self._decides:  # or the wait that follows would not count the read
+                looks.witness.foreign.update(unclear)
             problem = VisibilityUnknown(
                 f"{source.server} lacks the write {unclear[0]}. {UNWATCHED}. If it has other data,"
                 " leave it out of `servers` in the rule",
@@ -451,6 +470,15 @@ class _Read:
     def _is_optional(needs: Needs) -> bool:
         """Returns whether the named markers decide, because the node could only have added some."""
         return needs.is_complete and not needs.is_mistaken
+
+    def _is_passed_on(self, request: Session) -> bool:
+        """Returns whether these are a cookie's markers from a context, without their requests.
+
+        A node knows branches only by their request, so it cannot vouch for them.
+        """
+        earlier, own = self._earlier, self._session
+        is_cookie = request is not own and earlier is not None and earlier.patience_s is not None
+        return is_cookie and request.request_id == own.request_id
 
     def _is_cookie(self, needs: Needs) -> bool:
         is_earlier = needs.session is not self._session and self._earlier is not None

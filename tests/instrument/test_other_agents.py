@@ -1,5 +1,7 @@
 """`rendezvous run` starts beside monitoring agents, in either order."""
 
+from __future__ import annotations
+
 import os
 import subprocess
 import sys

@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 
 from rendezvous_raft.devcluster.stores.sql import SqlStore
 from rendezvous_raft.monitor.probes.sql import SqlServer
+from rendezvous_raft.protocol.horizon import NOTE
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim
 from rendezvous_raft.testing import TestServer
 
@@ -201,7 +202,8 @@ async def run(store: SqlStore, statement: str) -> list[tuple[Any, ...]]:
 
 async def markers(store: SqlStore) -> set[str]:
     """Returns the branches whose markers are committed."""
-    return {row[0] for row in await run(store, "SELECT branch_id FROM rendezvous_branches")}
+    rows = await run(store, "SELECT branch_id FROM rendezvous_branches")
+    return {row[0] for row in rows if not row[0].startswith(NOTE)}
 
 
 async def remove_markers(store: SqlStore) -> None:

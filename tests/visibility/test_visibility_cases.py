@@ -8,6 +8,7 @@ import pytest
 from visibility_deployment import RULES, Deployment, released
 from visibility_world import HOUR
 
+from chaos.benches.virtual_time import run_virtual
 from rendezvous_raft.context import RendezvousContext, Session, prepare_switch
 from rendezvous_raft.context.lineage import Lineage
 
@@ -110,3 +111,44 @@ async def test_a_header_without_a_revision_does_not_hide_the_writes_of_a_release
     callee = site.world.receive(site.processes[1], headers)
     assert await site.is_refused(callee, site.first.replica)
     assert await site.is_refused(site.message(callee, host=2), site.first.replica)
+
+
+async def test_a_read_moves_although_a_failover_has_lost_an_earlier_write(site):
+    await site.write(site.page, site.first)
+    site.first.fail_over()
+    await site.write(site.page, site.first)
+    read = await site.world.query(
+        site.page, site.first.replica, replace(MOVES, on_timeout="proceed")
+    )
+    assert read == (site.first.primary, "counted")
+
+
+async def test_a_read_that_may_proceed_does_not_repeat_a_look_that_fails(site):
+    looks = []
+
+    def look(*_):
+        looks.append(1)
+        raise LookupError("the table is missing")
+
+    await site.write(site.page, site.first)
+    site.first.replica.look = look
+    rule = replace(WAITS, timeout=5, on_timeout="proceed")
+    assert (await site.world.query(site.page, site.first.replica, rule))[1] == "counted"
+    assert len(looks) == 1
+
+
+@pytest.mark.parametrize("rule", [WAITS, MOVES], ids=["waits", "moves"])
+def test_a_node_does_not_vouch_for_the_cookie_of_a_caller(monkeypatch, rule):
+    async def live():
+        world = Deployment(monkeypatch)
+        edge, service = await world.start(["cluster"] * 2)
+        shard, page = world.shards[0], world.visit(edge)
+        world.end(await world.begin(page, shard))
+        shard.fail_over()
+        world.clock.skipped_s += 3 * HOUR
+        call = world.receive(service, world.send(world.visit(edge, world.cookie_of(page))))
+        results = [(await world.query(call, shard.replica, rule))[1] for _ in range(2)]
+        await world.stop()
+        return results
+
+    assert run_virtual(live()) == ["counted", "counted"]

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from rendezvous_raft.limits import GENERATED_ID
 from rendezvous_raft.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
 from rendezvous_raft.protocol import horizon
 
@@ -85,7 +86,7 @@ class Dialect:
         """Returns the query for some markers that the horizon covers, or that have expired."""
         ulid = f"RIGHT(branch_id, {horizon.ULID_LENGTH})"
         is_covered = (
-            f"branch_id {self.matches} '{horizon.GENERATED_ID}'"
+            f"branch_id {self.matches} '{GENERATED_ID}'"
             f" AND LEFT({ulid}, {horizon.TIME_LENGTH}) <= {literals([latest_horizon])}"
         )
         is_expired = f"written_at < {self.from_unix_time}({before_s - MARKER_TTL_S})"

@@ -1,7 +1,7 @@
 """Chooses the primary for a read whose replica is late, among the application's own connections.
 
 The rules do not say which connection that is. A connection qualifies by evidence: its server takes
-writes, shows the markers that the replica lacks, and has the same settings, so that the same text
+writes, shows a marker that the replica lacks, and has the same settings, so that the same text
 means the same data. `adapters/django.py` and `adapters/sqlalchemy.py` offer the connections.
 """
 

@@ -72,7 +72,11 @@ def threads():
 
 
 place, show = app.task(write, name="place"), app.task(read, name="show")
-echo = app.task(lambda key: key, name="echo")
+
+
+@app.task(name="echo")
+def echo(key):
+    return key
 
 
 @app.task(name="show_all")

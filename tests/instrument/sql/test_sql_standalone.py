@@ -297,7 +297,9 @@ def test_django_reads_the_primary_and_never_loads_grpc(rig, tmp_path):
     )
     site = [Path(__file__).with_name("sql_site.py"), rig.driver, *rig.servers.urls.values()]
     command = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, *site]
-    assert json.loads(subprocess.check_output(command, cwd=tmp_path)) == {
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, check=True, text=True)
+    assert "Traceback" not in done.stderr
+    assert json.loads(done.stdout) == {
         "writer": {"router": 1, "using": 1, "iterator": 1, "cursor": 1},
         "after the redirect": {"router": 1, "using": 1, "iterator": 1, "cursor": 1},
         "visitor": {"router": 0, "using": 0, "iterator": 0, "cursor": 0},

@@ -6,8 +6,9 @@ application stays the same object, and only the cursor of the driver within it c
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -67,21 +68,28 @@ def _candidates(owner: SqlInstrumentor, cursor: Any) -> Iterator[primary.Candida
     for alias in sorted(connections, key=lambda alias: alias != DEFAULT_DB_ALIAS):
         settings = connections.settings[alias]
         if alias != own.alias and settings["ENGINE"] == own.settings_dict["ENGINE"]:
-            yield primary.Candidate(alias, partial(_open, owner, connections[alias], cursor))
+            yield primary.Candidate(alias, partial(_Trial, owner, connections[alias], cursor))
 
 
-@asynccontextmanager
-async def _open(
-    owner: SqlInstrumentor, database: Any, like: Any
-) -> AsyncGenerator[tuple[Link, Any]]:
-    if database.needs_rollback:
-        raise LookupError("its transaction is broken")
-    # Backends for tenants choose the schema when they make a cursor, so that comes first.
-    cursor = database.chunked_cursor() if getattr(like.cursor, "name", None) else database.cursor()
-    link = link_to(database.connection, owner.libraries)
-    assert link is not None  # noqa: S101 - it has the same ENGINE
-    try:
-        yield link, cursor
-    except GeneratorExit:  # it was chosen, and the application closes it
-        return
-    cursor.close()
+@dataclass(slots=True)
+class _Trial:
+    """A cursor of another database. If the read moves there, the block never ends."""
+
+    owner: SqlInstrumentor
+    database: Any
+    like: Any
+    cursor: Any = None
+
+    async def __aenter__(self) -> tuple[Link, Any]:
+        database = self.database
+        if database.needs_rollback:
+            raise LookupError("its transaction is broken")
+        # Backends for tenants choose the schema when they make a cursor, so that comes first.
+        is_chunked = getattr(self.like.cursor, "name", None)
+        self.cursor = database.chunked_cursor() if is_chunked else database.cursor()
+        link = link_to(database.connection, self.owner.libraries)
+        assert link is not None  # noqa: S101 - it has the same ENGINE
+        return link, self.cursor
+
+    async def __aexit__(self, *_: object) -> None:
+        self.cursor.close()
