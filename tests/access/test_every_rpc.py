@@ -78,10 +78,11 @@ def request_for(method):
 
 async def status_of(channel, path, method):
     """Makes a call. A stream counts as OK at its first message."""
-    # On the wire, every kind of call is a pair of streams.
+    # On the wire, every kind of call is a pair of streams. With a stream of requests, gRPC reports
+    # INTERNAL if the refusal arrives before the request has left.
     parse = GetMessageClass(method.output_type).FromString
-    send = channel.stream_stream(path, lambda message: message.SerializeToString(), parse)
-    call = send(iter([request_for(method)]), timeout=30)
+    send = channel.unary_stream(path, lambda message: message.SerializeToString(), parse)
+    call = send(request_for(method), timeout=30)
     try:
         answer = await call.read()
     except grpc.aio.AioRpcError as error:

@@ -65,8 +65,9 @@ async def test_a_member_warns_everywhere_until_it_is_renewed(secured):
     assert [line["event"] for line in logs if "kind" in line] == ["certificate_expiring"]
     (warning,) = (await viewer.cluster_status()).security.warnings
     assert "grpc_tls_cert expires in 3 days" in warning
-    for path in ("/statusz", "/console/cluster"):
-        assert await warnings_at(address, path) == [f"node-1: {warning}"]
+    assert await warnings_at(address) == [f"node-1: {warning}"]
+    (shard,) = json.loads((await page(address, "/console/cluster"))[1])["shards"]
+    assert [member["warnings"] for member in shard["members"]] == [[warning]]
     secured.set_validity(secured.issued["member"].certificate, ends_in=15 * DAY)
     assert (await viewer.cluster_status()).security.warnings == ()
 

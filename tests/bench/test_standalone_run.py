@@ -15,6 +15,7 @@ from rendezvous_raft.devcluster.stores.redis import RedisStore
 from rendezvous_raft.errors import DeadlineExceeded
 
 
+@pytest.mark.slow  # it imports the drivers
 def test_the_benchmark_knows_which_datastores_work_standalone():
     kinds = {name: resolve_name(DATASTORES[name].instrumentor) for name in LINKED_DATASTORES}
     assert {name for name in kinds if kinds[name].works_standalone} == set(STANDALONE_DATASTORES)
