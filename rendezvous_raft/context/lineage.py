@@ -67,7 +67,8 @@ class Lineage:
     @classmethod
     def decode(cls, text: str) -> Lineage | None:
         """Reads the result of `encode`. See `from_fields`."""
-        return cls.from_fields(dict(pair.partition("=")[::2] for pair in text.split(";")))
+        pairs = (pair.partition("=") for pair in text.split(";"))
+        return cls.from_fields({name: value for name, _, value in pairs})
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, str]) -> Lineage | None:

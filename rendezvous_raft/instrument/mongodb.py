@@ -240,8 +240,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         # Such a view can lack what this process has written.
         is_behind = is_majority and address in self._ahead_of_majority
         witness = self._witness(markers, is_behind=is_behind)
-        functions = {"witness": witness, "explain": markers.explain}
-        return Source(address, markers.look, markers.origin_text, **functions, **more)
+        more |= {"witness": witness, "explain": markers.explain}
+        return Source(address, markers.look, markers.origin_text, **more)
 
     def _witness(self, markers: Markers, *, is_behind: bool = False) -> Witness:
         """Returns that of a member in the current request. pymongo hides its connections."""

@@ -144,8 +144,8 @@ class Markers:
 
     async def _find(self, query: dict[str, Any], count: int, collection: str = MARKER_TABLE) -> Any:
         """Runs a query that leaves no cursor open. The strict Stable API has no `distinct`."""
-        command = {"find": collection, "filter": query, "projection": dict.fromkeys(query, 1)}
-        command |= {"batchSize": count, "singleBatch": True}
+        command: dict[str, Any] = {"find": collection, "filter": query}
+        command |= {"projection": dict.fromkeys(query, 1), "batchSize": count, "singleBatch": True}
         if self.session is None:
             command["readConcern"] = {"level": self.level}
         return (await self._command(command))["cursor"]["firstBatch"]

@@ -56,6 +56,7 @@ class Admission(Protocol):
     @property
     def proceeds(self) -> bool:
         """See `Session.proceeds`. It applies to all calls, also to those with a context."""
+        ...
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of such a call."""

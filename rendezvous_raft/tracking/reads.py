@@ -15,7 +15,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -297,7 +297,8 @@ class _Read:
 
     async def wait(self, source: Source) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
-        looks, pending = _Looks(self._session, self._rule, source), self._needs
+        looks = _Looks(self._session, self._rule, source)
+        pending: Collection[Needs] = self._needs
         changes, has_asked = self._session.changes, False
         for needs in pending:
             if needs.has_node:
@@ -306,8 +307,9 @@ class _Read:
                     has_asked = True
                     await needs.ask(self._left_s(needs), is_blocked=False)
         try:
-            while pending := await self._round(source, looks, pending):
-                await self._pause(pending)
+            while blocked := await self._round(source, looks, pending):
+                await self._pause(blocked)
+                pending = blocked
         except _Moved:
             _count_move(self._rule.service)
             return True
@@ -354,7 +356,7 @@ class _Read:
         self._memory.has_warned = True
 
     async def _round(
-        self, source: Source, looks: _Looks, pending: Sequence[Needs]
+        self, source: Source, looks: _Looks, pending: Collection[Needs]
     ) -> dict[Needs, dict[str, Absence]]:
         """Looks once. Returns the requests that still block the read, each with its blockers."""
         by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
@@ -404,7 +406,7 @@ class _Read:
         for needs, lacking in blocked.items():
             if needs.has_node and Absence.LATE not in lacking.values():
                 await needs.ask(left_s, is_blocked=True)
-                if needs.has_node and (needs.blockers(lacking) or needs.needs_wait):
+                if needs.error is None and (needs.blockers(lacking) or needs.needs_wait):
                     pause_s = max(pause_s, NODE_PAUSE_S_MIN)
                     timeout_s = max(min(pause_s, left_s), PAUSE_S_MIN)
                     await needs.wait(timeout_s, continues=pause_s < left_s)
