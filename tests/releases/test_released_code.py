@@ -61,6 +61,12 @@ def tour(directory, *, server, clients):
         return pages, {**answers, "monitor": monitor.status()}
 
 
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param(one, marks=[pytest.mark.long] * (one == "ce1e820")) for one in RELEASES],
+    indirect=True,
+    scope="module",
+)
 def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, tmp_path):
     nodes = first, second, third = [Node(tmp_path, name) for name in ("n1", "n2", "n3")]
     members = [f'[[members]]\n{node.entry}raft_address = "{free_address()}"\n' for node in nodes]
