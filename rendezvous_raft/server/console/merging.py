@@ -7,6 +7,7 @@ node would have contributed is reported as missing, and never as healthy.
 
 from __future__ import annotations
 
+import heapq
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -252,18 +253,18 @@ def _worse(one: View, other: View) -> View:
 
 
 def _waits(shards: Sequence[ShardAnswers], places: Sequence[list[View]]) -> View:
-    total, rows, missing = 0, [], []
+    total, of_nodes, missing = 0, [], []
     for shard, known in zip(shards, places, strict=True):
         silent = [node.name for node in shard.nodes if not node.view]
         for node in shard.nodes:
             if node.view and (waits := node.view["waits"]):
                 total += waits["total"]
-                rows += [
-                    (one, shard, node.view["now_ms"], known, silent) for one in waits["oldest"]
-                ]
+                now_ms = node.view["now_ms"]
+                of_nodes.append([(one, shard, now_ms, known, silent) for one in waits["oldest"]])
             else:
                 missing.append(node.name)
-    rows.sort(key=lambda row: -row[0]["first"]["blocked_for_s"])
+    # A node measures its waits one after the other. Sorting them could swap two at each poll.
+    rows = list(heapq.merge(*of_nodes, key=lambda row: -row[0]["first"]["blocked_for_s"]))
     return {"total": total, "oldest": [_wait(*row) for row in rows[:WAITS_MAX]], "missing": missing}
 
 
