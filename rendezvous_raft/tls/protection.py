@@ -9,6 +9,7 @@ This module does without `cryptography`, so that the SDK and the command line ne
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -18,6 +19,7 @@ ANY_ROLE = "any"
 """In `plain_compat_roles`: the node enforces no roles, so callers may do everything."""
 WEAKER = "is less protected than the cluster"
 """Part of every refusal. `rendezvous cluster add` recognises a refusal by it."""
+_GENERATED_ID = re.compile(r"dev-[0-9a-f]{16}")
 _AUTHORIZATION_RANKS = {"off": 0, "audit": 1, "enforce": 2}
 
 
@@ -44,7 +46,7 @@ class Protection:
             revoked += f" (digest {self.revoked_digest})"
         compat = " and ".join(self.plain_compat_roles)
         return {
-            "cluster_id": repr(self.cluster_id),
+            "cluster_id": "generated" if self._is_trial else repr(self.cluster_id),
             "grpc_tls_cert": "set" if self.grpc_tls else "not set",
             "raft_tls_cert": "set" if self.raft_tls else "not set",
             "http_tls": "true" if self.http_tls else "false",
@@ -53,13 +55,18 @@ class Protection:
             "insecure_compat": f"open with the role {compat}" if compat else "not in use",
         }
 
+    @property
+    def _is_trial(self) -> bool:
+        """Whether `rendezvous dev` has generated the `cluster_id`, and no certificate names it."""
+        return not self.grpc_tls and bool(_GENERATED_ID.fullmatch(self.cluster_id))
+
     def weaker_settings(self, other: Protection) -> list[str]:
         """Returns the names of the settings in which this node falls short of another."""
         ranks = [_AUTHORIZATION_RANKS.get(one.authorization, 0) for one in (self, other)]
         lists = [(one.has_revocation_list, one.revoked_count) for one in (self, other)]
         open_roles = set(other.plain_compat_roles)
         is_weaker = {
-            "cluster_id": self.cluster_id != other.cluster_id,
+            "cluster_id": self.cluster_id != other.cluster_id and not self._is_trial,
             "grpc_tls_cert": self.grpc_tls < other.grpc_tls,
             "raft_tls_cert": self.raft_tls < other.raft_tls,
             "http_tls": self.http_tls < other.http_tls,

@@ -212,3 +212,10 @@ async def test_a_weaker_shard_is_refused_and_a_hand_over_keeps_the_writers(secur
     with pytest.raises(PermissionDenied):
         await other.close_branch("b", all_regions=True, request_id=request_id)
     assert (await writer.close_branch("b", all_regions=True, request_id=request_id)).closed
+
+
+@pytest.mark.parametrize("grpc_tls", [False, True])
+def test_a_generated_cluster_id_counts_only_with_tls(grpc_tls):
+    home, shard = (Protection(f"dev-{digit * 16}", grpc_tls=grpc_tls) for digit in "12")
+    assert bool(refusal_of("s2", shard, [home])) == grpc_tls
+    assert refusal_of("s2", Protection("other", grpc_tls=grpc_tls), [home])
