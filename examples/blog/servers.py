@@ -1,12 +1,13 @@
 """Runs the servers of the tutorial until Ctrl-C, and writes their addresses to `servers.env`.
 
 They are a PostgreSQL primary, a replica that is 200 ms behind, and Redis as the broker. This file
-is no part of the application.
+is no part of the application. The variable `LAG` sets another lag, in seconds.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import socket
 import tempfile
@@ -40,7 +41,7 @@ async def main() -> None:
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         database, broker = (
-            PostgresStore(directory, one_way_s=0.2),
+            PostgresStore(directory, one_way_s=float(os.environ.get("LAG", "0.2"))),
             RedisStore(directory, one_way_s=0),
         )
         for server in (database, broker):

@@ -7,6 +7,7 @@ none. Where the other commands cannot run, `without_click.py` reads the options 
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -25,6 +26,7 @@ SETTINGS = {
     "tls_key": "private key of the client certificate (PEM)",
 }
 """The options that become variables of the application, with their help."""
+OBSERVE = "only count and log the stale reads, without delaying them, and print a summary at exit"
 
 
 class NotStarted(Exception):
@@ -35,13 +37,23 @@ class NotStarted(Exception):
         self.next_step = next_step
 
 
-def launch(command: Sequence[str], rules: Path, settings: Mapping[str, str | None]) -> NoReturn:
+def launch(
+    command: Sequence[str],
+    rules: Path,
+    settings: Mapping[str, str | None],
+    *,
+    observe: bool = False,
+) -> NoReturn:
     """Replaces this process by an instrumented application. `settings` are those of its client.
+
+    To observe, this process stays, and the application replaces its child.
 
     Raises:
         NotStarted: The rules have a mistake, or the command cannot be run.
     """
-    from rendezvous_raft.instrument import automatic  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.cli.observe import fork_observed  # noqa: PLC0415 - these load slowly
+    from rendezvous_raft.instrument import automatic  # noqa: PLC0415
+    from rendezvous_raft.tracking import observations  # noqa: PLC0415
 
     rules = rules.expanduser()
     try:
@@ -56,6 +68,9 @@ def launch(command: Sequence[str], rules: Path, settings: Mapping[str, str | Non
         automatic.RULES_VARIABLE: str(rules.absolute()),
         "PYTHONPATH": os.pathsep.join(filter(None, path)),
     }
+    # For a command that cannot be run, there is an error and no summary.
+    if (observe or observations.is_on()) and shutil.which(command[0]):
+        environment |= fork_observed()
     try:
         os.execvpe(command[0], list(command), environment)  # noqa: S606 - the user asks for it
     except OSError as error:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from rendezvous_raft.cli.launch import NotStarted, launch
+from rendezvous_raft.cli.launch import OBSERVE, NotStarted, launch
 from rendezvous_raft.cli.session import ExitCode, examples, fail, session_of, shared_options
 
 
@@ -15,6 +15,7 @@ from rendezvous_raft.cli.session import ExitCode, examples, fail, session_of, sh
     context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
     epilog=examples(
         "rendezvous run python app.py",
+        "rendezvous run --observe gunicorn app:app",
         "rendezvous run --rules rules.toml --region eu gunicorn app:app",
     ),
 )
@@ -29,11 +30,18 @@ from rendezvous_raft.cli.session import ExitCode, examples, fail, session_of, sh
 @click.option(
     "--region", envvar="RENDEZVOUS_REGION", metavar="NAME", help="Region of the application."
 )
+@click.option("--observe", is_flag=True, help=f"{OBSERVE.capitalize()}.")
 @shared_options
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.pass_context
 def run(
-    ctx: click.Context, /, *, rules: Path, region: str | None, command: tuple[str, ...]
+    ctx: click.Context,
+    /,
+    *,
+    rules: Path,
+    region: str | None,
+    observe: bool,
+    command: tuple[str, ...],
 ) -> None:
     """Run an application that needs no code for its writes and reads.
 
@@ -45,7 +53,7 @@ def run(
     session = session_of(ctx)
     settings = {"endpoints": session.endpoints, "region": region, **dataclasses.asdict(session.tls)}
     try:
-        launch(command, rules, settings)
+        launch(command, rules, settings, observe=observe)
     except NotStarted as error:
         raise fail(
             session, str(error), next_step=error.next_step, exit_code=ExitCode.USAGE

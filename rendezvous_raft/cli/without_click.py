@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
 from rendezvous_raft import inputs
-from rendezvous_raft.cli.launch import DEFAULT_ENDPOINTS, SETTINGS, NotStarted, launch
+from rendezvous_raft.cli.launch import DEFAULT_ENDPOINTS, OBSERVE, SETTINGS, NotStarted, launch
 from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE
 from rendezvous_raft.urls import hide_passwords
 
@@ -55,7 +55,8 @@ def run(arguments: Sequence[str]) -> NoReturn:
     if not given.endpoints.strip(" ,"):
         parser.error("--endpoints: give at least one HOST:PORT")
     try:
-        launch(command, given.rules, {name: getattr(given, name) for name in SETTINGS})
+        settings = {name: getattr(given, name) for name in SETTINGS}
+        launch(command, given.rules, settings, observe=given.observe)
     except NotStarted as error:
         sys.exit(_fail(given, str(error), error.next_step))
 
@@ -112,6 +113,7 @@ def _run_parser() -> _Parser:
         "%(prog)s [OPTIONS] COMMAND...",
     )
     parser.add_rules()
+    parser.add_argument("--observe", action="store_true", help=OBSERVE)
     parser.add_argument(
         "command", nargs=argparse.REMAINDER, metavar="COMMAND", help="starts the application"
     )

@@ -41,6 +41,7 @@ class Reason(enum.StrEnum):
     COOKIE = "cookie"
     OLD_SNAPSHOT = "old_snapshot"
     UNWATCHED_SERVER = "unwatched_server"
+    HOLD = "hold"
 
 
 _log = logging.getLogger(__name__)

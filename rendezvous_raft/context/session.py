@@ -177,6 +177,10 @@ class Session:
         """Whether nobody else can know the id of the request."""
         return self._progress.is_private
 
+    def note_shared(self) -> None:
+        """Notes that others may write for the request, although its context has not left."""
+        self._progress.is_private = False
+
     def begun_here(self, first: int = 0) -> list[str] | None:
         """Returns the branches that this process has begun, from a position on.
 

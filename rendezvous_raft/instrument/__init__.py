@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rendezvous_raft.instrument.arrivals import receiving
+    from rendezvous_raft.instrument.holds import hold, hold_async
     from rendezvous_raft.instrument.instrumentor import NotSupported, Rule
     from rendezvous_raft.instrument.ordered import checkpoint, checkpoint_async
+    from rendezvous_raft.instrument.work import Work
     from rendezvous_raft.tracking.blocks import confirm_writes, suppress
     from rendezvous_raft.tracking.reads import moved_reads
     from rendezvous_raft.tracking.sources import StaleSnapshot
@@ -25,10 +27,13 @@ __all__ = [
     "NotSupported",
     "Rule",
     "StaleSnapshot",
+    "Work",
     "checkpoint",
     "checkpoint_async",
     "confirm_writes",
     "failed_markers",
+    "hold",
+    "hold_async",
     "moved_reads",
     "receiving",
     "suppress",
@@ -38,10 +43,13 @@ _MODULES = {
     "NotSupported": "rendezvous_raft.instrument.instrumentor",
     "Rule": "rendezvous_raft.instrument.instrumentor",
     "StaleSnapshot": "rendezvous_raft.tracking.sources",
+    "Work": "rendezvous_raft.instrument.work",
     "checkpoint": "rendezvous_raft.instrument.ordered",
     "checkpoint_async": "rendezvous_raft.instrument.ordered",
     "confirm_writes": "rendezvous_raft.tracking.blocks",
     "failed_markers": "rendezvous_raft.tracking.writes",
+    "hold": "rendezvous_raft.instrument.holds",
+    "hold_async": "rendezvous_raft.instrument.holds",
     "moved_reads": "rendezvous_raft.tracking.reads",
     "receiving": "rendezvous_raft.instrument.arrivals",
     "suppress": "rendezvous_raft.tracking.blocks",

@@ -18,6 +18,7 @@ from rendezvous_raft.client._policy import Routes
 from rendezvous_raft.client.arguments import OnMissing
 from rendezvous_raft.client.checks import check_policy
 from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.instrument.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 
@@ -67,6 +68,14 @@ class Arrivals:
     on_missing: OnMissing = "proceed"
     cookie: BrowserCookie | None = None
     proceeds: bool = False
+    holds: tuple[HeldPaths, ...] = ()
+
+    def hold_of(self, path: str, session: Session) -> Hold | None:
+        """See `Admission.hold_of`."""
+        for paths in self.holds:
+            if paths.matches(path):
+                return Hold(session, paths.timeout_s, is_response=True)
+        return None
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of a call without a context. At the edge, that is the normal case."""

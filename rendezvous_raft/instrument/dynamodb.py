@@ -127,7 +127,9 @@ class DynamoDbInstrumentor(Instrumentor):
             return self._write_transaction(call, store, options)
         rules = self.matching(map(_name, _tables_read(operation, options)))
         self.wait(rules)
-        return call(self._read_consistently(store, operation, options) if rules else options)
+        if rules and not self.reader.observes:
+            options = self._read_consistently(store, operation, options)
+        return call(options)
 
     def _write(self, call: Call, store: Any, rule: Rule, options: Options, name: str) -> Any:
         """Writes an item with its marker, and returns what DynamoDB has answered.

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
@@ -27,15 +26,16 @@ from importlib.metadata import PackageNotFoundError, version
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
 
-from rendezvous_raft import inputs
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.client.checks import check_seconds
 from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.arrivals import use_shards_of
+from rendezvous_raft.instrument.cluster import NEEDS_CLUSTER, is_standalone, use_clients
 from rendezvous_raft.instrument.imports import after_import, forget
 from rendezvous_raft.instrument.unmatched import Unmatched
+from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, suppress
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.reads import Reader
@@ -49,10 +49,6 @@ if TYPE_CHECKING:  # they load gRPC
 EVERYTHING = ("*",)
 NO_REGIONS = ("local",)
 """The `regions` of a rule that names none, which only a standalone process accepts."""
-STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
-NEEDS_CLUSTER = (
-    "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
-)
 
 _log = logging.getLogger(__name__)
 
@@ -387,11 +383,17 @@ class Instrumentor(Patcher):
                 async_client or AsyncClient.from_env(),
             )
             use_shards_of(client, async_client)
+            use_clients(client, async_client)
         self._client: Any = None if standalone else client
         self._async_client: Any = None if standalone else async_client
         self.reader = Reader(self._client, self._async_client)
         """Lets reads wait."""
         self._unmatched = Unmatched(self.rules, "patterns")
+
+    def _patch(self, original: Hook, hook: Hook) -> Hook:
+        if self.reader.observes:
+            hook = (Always if isinstance(hook, Always) else partial)(_without_refusals, hook)
+        return super()._patch(original, hook)
 
     @classmethod
     def check_rule(cls, rule: Rule, *, standalone: bool) -> None:
@@ -500,6 +502,10 @@ class Instrumentor(Patcher):
                 yield branch_ids
 
 
-def is_standalone() -> bool:
-    """Returns whether this process works without a cluster."""
-    return inputs.is_switched_on(STANDALONE_VARIABLE, os.environ)
+def _without_refusals(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    try:
+        return hook(original, *arguments, **options)
+    except NotSupported:
+        observations.note(observations.Finding.REFUSED, "", observations.place_in_application())
+    with suppress():
+        return original(*arguments, **options)

@@ -24,7 +24,8 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
 from fnmatch import translate
-from inspect import signature
+from functools import partial
+from inspect import iscoroutinefunction, signature
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -36,7 +37,8 @@ from rendezvous_raft.context import (
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import kafka, tasks
+from rendezvous_raft.instrument import holds, kafka, tasks
+from rendezvous_raft.instrument.cluster import is_standalone
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import (
     context_fields,
@@ -47,6 +49,7 @@ from rendezvous_raft.propagation import (
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 
 Pattern = re.Pattern[str]
+HTTP_CLIENTS = frozenset({"requests", "httpx"})
 SENDS = {"Publish", "SendMessage"}
 """The operations of SNS and SQS that send one message."""
 BATCHES = {"PublishBatch": "PublishBatchRequestEntries", "SendMessageBatch": "Entries"}
@@ -65,6 +68,13 @@ class Propagation:
     """The libraries, by their names on PyPI."""
     hosts: Sequence[str] = ()
     """Names of the hosts that may see the context, with `*` and `?`. Needed for HTTP and gRPC."""
+    hold: bool = False
+    """Whether an HTTP call to any other host, such as a webhook, leaves only when the writes of the
+    request are visible in all regions."""
+    hold_hosts: Sequence[str] | None = None
+    """The other hosts to which `hold` applies, with `*` and `?`. None: all."""
+    hold_timeout: float = holds.TIMEOUT_S
+    """How many seconds the calls of a request wait before they leave anyway, and are counted."""
 
     def __post_init__(self) -> None:
         for name in ("clients", "hosts"):
@@ -72,7 +82,11 @@ class Propagation:
                 raise InvalidArgument.for_field(name, "must be a list of names")
         if not self.clients or set(self.clients) - CLIENTS.keys():
             raise InvalidArgument.for_field("clients", f"must be among {', '.join(CLIENTS)}")
-        if not self.hosts and {"requests", "httpx", "grpcio"} & set(self.clients):
+        holds.check_fields(self.hold, "hold_hosts", self.hold_hosts, self.hold_timeout)
+        if self.hold and HTTP_CLIENTS.isdisjoint(self.clients):
+            raise InvalidArgument.for_field("hold", "needs requests or httpx in clients")
+        need_hosts = {"grpcio"} if self.hold else {"grpcio", *HTTP_CLIENTS}
+        if not self.hosts and need_hosts & set(self.clients):
             raise InvalidArgument.for_field(
                 "hosts", 'must name the hosts of your services, for example ["*.internal"]'
             )
@@ -94,14 +108,56 @@ class ContextInstrumentor(LibraryPatcher):
     def __init__(self, rules: Iterable[Propagation]) -> None:
         super().__init__(rules)
         hosts = [translate(host) for rule in self.rules for host in rule.hosts]
-        self._trusted = re.compile("|".join(hosts), re.IGNORECASE)
+        self._trusted = re.compile("|".join(hosts) or "(?!)", re.IGNORECASE)
+        for rule in self.rules:
+            self.check_rule(rule, standalone=is_standalone())
+
+    @classmethod
+    def check_rule(cls, rule: Propagation, *, standalone: bool) -> None:
+        """See `Instrumentor.check_rule`."""
+        if standalone and rule.hold:
+            raise InvalidArgument.for_field("hold", holds.NEEDS_CLUSTER)
 
     def libraries(self) -> Mapping[str, Library]:
         """See `LibraryPatcher.libraries`."""
         names = dict.fromkeys(client for rule in self.rules for client in rule.clients)
         if "confluent-kafka" in names:
             kafka.make_patchable()
-        return {name: CLIENTS[name].bind(self._trusted) for name in names}
+        return {name: self._with_holds(name, CLIENTS[name].bind(self._trusted)) for name in names}
+
+    def _with_holds(self, name: str, library: Library) -> Library:
+        held = [
+            holds.HeldPaths([one.lower() for one in rule.hold_hosts or "*"], rule.hold_timeout)
+            for rule in self.rules
+            if rule.hold and name in HTTP_CLIENTS.intersection(rule.clients)
+        ]
+        if not held:
+            return library
+
+        def hold_of(request: Any) -> holds.Hold | None:
+            host, session = urlsplit(str(request.url)).hostname or "", current_session()
+            hosts = next((one for one in held if one.matches(host)), None)
+            if hosts is None or session is None or self._trusted.match(host):
+                return None
+            return holds.Hold(session, hosts.timeout_s)
+
+        def call(
+            hook: Hook, original: Hook, http: Any, request: Any, *rest: Any, **options: Any
+        ) -> Any:
+            if hold := hold_of(request):
+                hold.wait()
+            return hook(original, http, request, *rest, **options)
+
+        async def call_async(hook: Hook, original: Hook, http: Any, request: Any) -> Any:
+            if hold := hold_of(request):
+                await hold.wait_async()
+            return await hook(original, http, request)
+
+        hooks = {
+            place: partial(call_async if iscoroutinefunction(hook) else call, hook)
+            for place, hook in library.hooks.items()
+        }
+        return Library(library.version_min, hooks)
 
 
 def _call(

@@ -35,8 +35,9 @@ from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, current_session, use_session
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import kafka, tasks
+from rendezvous_raft.instrument import holds, kafka, tasks
 from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.cluster import is_standalone
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
@@ -75,6 +76,12 @@ class Reception:
     on_timeout: OnTimeout = "raise"
     """What the reads of HTTP requests and gRPC calls do without evidence. `"proceed"`: they read
     what is there, and are counted. `"raise"`: they follow their rule, as tasks and messages do."""
+    hold: bool = False
+    """Whether a response leaves only when the writes of its call are visible in all regions."""
+    hold_paths: Sequence[str] | None = None
+    """The paths or methods of gRPC to which `hold` applies, with `*` and `?`. None: all."""
+    hold_timeout: float = holds.TIMEOUT_S
+    """How many seconds a response waits before it leaves anyway, and is counted."""
 
     def __post_init__(self) -> None:
         for name in ("start_requests", "cookie"):
@@ -82,6 +89,9 @@ class Reception:
                 raise InvalidArgument.for_field(name, "must be true or false")
         check_policy("on_missing", self.on_missing)
         check_policy("on_timeout", self.on_timeout)
+        holds.check_fields(self.hold, "hold_paths", self.hold_paths, self.hold_timeout)
+        if any(not path.startswith(("/", "*")) for path in self.hold_paths or ()):
+            raise InvalidArgument.for_field("hold_paths", 'must begin with "/", as in "/api/*"')
         self.browser_cookie()  # checks its fields
         if self.libraries is None:
             return
@@ -123,11 +133,20 @@ class ReceiverInstrumentor(LibraryPatcher):
 
     def __init__(self, rules: Iterable[Reception] = (Reception(),)) -> None:
         super().__init__(rules)
+        for rule in self.rules:
+            self.check_rule(rule, standalone=is_standalone())
+
+    @classmethod
+    def check_rule(cls, rule: Reception, *, standalone: bool) -> None:
+        """See `Instrumentor.check_rule`."""
+        if standalone and rule.hold:
+            raise InvalidArgument.for_field("hold", holds.NEEDS_CLUSTER)
 
     def libraries(self) -> Mapping[str, Library]:
         """See `LibraryPatcher.libraries`."""
         policies: dict[str, Arrivals] = {}
         for rule in self.rules:
+            held = holds.HeldPaths(rule.hold_paths or ["*"], rule.hold_timeout)
             for name in RECEIVERS if rule.libraries is None else rule.libraries:
                 other = policies.get(name, Arrivals())
                 policies[name] = Arrivals(
@@ -135,6 +154,7 @@ class ReceiverInstrumentor(LibraryPatcher):
                     on_missing="raise" if rule.on_missing == "raise" else other.on_missing,
                     cookie=rule.browser_cookie() or other.cookie,
                     proceeds=rule.on_timeout == "proceed" or other.proceeds,
+                    holds=(*other.holds, held) if rule.hold else other.holds,
                 )
         for name in policies.keys() & {"aio-pika", "stomp.py"}:
             policies[name] = replace(policies[name], start_requests=False)

@@ -29,7 +29,8 @@ from rendezvous_raft.context.lineage import UNREPORTED, Lineage
 from rendezvous_raft.context.session import EARLIER_PATIENCE_S
 from rendezvous_raft.context.value import has_writes
 from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, is_standalone
+from rendezvous_raft.instrument.cluster import is_standalone
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
 from rendezvous_raft.propagation import context_fields, find_context
 from rendezvous_raft.propagation.calls import context_to_send, report_drop, wait_until
 from rendezvous_raft.tracking.blocks import suppress

@@ -13,6 +13,7 @@ from rendezvous_raft.propagation.calls import (
     RequestStarter,
     counting_drops,
 )
+from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -62,24 +63,37 @@ class ContextMiddleware:
         if scope["type"] not in {"http", "websocket"} or IN_REQUEST in scope:
             await self._app(scope, receive, send)
             return
-        cookies = b";".join(value for name, value in scope["headers"] if name == b"cookie")
         call = IncomingCall(
             scope["headers"],
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,
-            cookies=cookies.decode("latin-1"),
+            cookies=_joined(scope, b"cookie", b";"),
+            tokens=_joined(scope, TOKEN_HEADER.encode(), b","),
+            path=scope.get("path", ""),
         )
 
         if call.session is not None:
             scope[IN_REQUEST] = True
 
         async def send_with_context(message: Message) -> None:
+            if call.hold is not None and scope["type"] == "http":
+                await call.hold.wait_async()
             if message["type"] == "http.response.start":
-                headers = call.http_headers(is_secure=scope.get("scheme") == "https")
+                own = list(message.get("headers", ()))
+                headers = call.http_headers(
+                    is_secure=scope.get("scheme") == "https",
+                    method=scope.get("method", "GET"),
+                    own=((name.decode("latin-1"), v.decode("latin-1")) for name, v in own),
+                )
                 new = [(name.encode(), v.encode()) for name, v in headers.items()]
-                message = {**message, "headers": [*message.get("headers", ()), *new]}
+                message = {**message, "headers": [*own, *new]}
             await send(message)
 
         with use_session(call.session):
             await self._app(scope, receive, send_with_context)
+
+
+def _joined(scope: Scope, header: bytes, separator: bytes) -> str:
+    values = [value for name, value in scope["headers"] if name == header]
+    return separator.join(values).decode("latin-1")

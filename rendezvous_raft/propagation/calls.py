@@ -26,11 +26,17 @@ from rendezvous_raft.context import (
     current_session,
 )
 from rendezvous_raft.context.session import hurry_hooks
+from rendezvous_raft.propagation.caching import Sharing, sharing_of
+from rendezvous_raft.propagation.cookie import (
+    TOKEN_HEADER,
+    TWICE_BYTES_MAX,
+    BrowserCookie,
+    token_of,
+    with_tokens,
+)
 
 if TYPE_CHECKING:
     from prometheus_client import Counter
-
-    from rendezvous_raft.propagation.cookie import BrowserCookie
 
 Headers = Mapping[str, object] | Iterable[tuple[str | bytes, object]]
 RequestStarter = Callable[[], AbstractContextManager[object]]
@@ -44,6 +50,16 @@ POLL_S = 0.01
 """How often it looks."""
 
 _log = logging.getLogger(__name__)
+
+
+class Hold(Protocol):
+    """Delays a response until the writes of its request are visible everywhere. Never raises."""
+
+    def wait(self) -> object:
+        """Blocks. Call it before each part of the response leaves."""
+
+    async def wait_async(self) -> object:
+        """See `wait`."""
 
 
 class Admission(Protocol):
@@ -60,6 +76,9 @@ class Admission(Protocol):
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of such a call."""
+
+    def hold_of(self, path: str, session: Session) -> Hold | None:
+        """Returns the hold for the response to a call that has just arrived, if it gets one."""
 
 
 @cache
@@ -86,7 +105,7 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook | None
     """Returns a hook that counts ignored contexts and then calls `on_dropped`.
 
     Args:
-        carrier: What carried the context: `http`, `grpc` or `message`.
+        carrier: What carried the context: `http`, `grpc`, `message` or `cookie`.
         on_dropped: The hook of the application.
     """
     if (counter := dropped_contexts()) is not None:
@@ -239,6 +258,14 @@ def _read(headers: Headers, on_dropped: DropHook | None) -> tuple[RendezvousCont
     return context, bool(faults)
 
 
+def _with_tokens(cookie: BrowserCookie, cookies: str, tokens: str) -> str:
+    values = [value for one in tokens.split(",") if (value := one.strip())]
+    signed = list(filter(cookie.is_signed, values))
+    if len(signed) < len(values):
+        report_drop("cookie", "a token is damaged, or was signed with another secret")
+    return with_tokens(cookies, signed)
+
+
 class IncomingCall:
     """A call that a server has received.
 
@@ -248,6 +275,8 @@ class IncomingCall:
         start_request: Starts a request for a call that has no context. None: it gets none.
         admission: Decides that instead.
         cookies: The `Cookie` header of an HTTP request.
+        tokens: Its `rendezvous-token` headers, separated by commas.
+        path: Its path, or the name of a method of gRPC.
     """
 
     def __init__(
@@ -258,11 +287,15 @@ class IncomingCall:
         start_request: RequestStarter | None,
         admission: Admission | None = None,
         cookies: str = "",
+        tokens: str = "",
+        path: str = "",
     ) -> None:
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped)
         self._cookie = admission.cookie if admission and self._received is None else None
-        self._cookies = cookies
+        self._cookies, self._has_token = cookies, bool(tokens)
+        self.hold: Hold | None = None
+        """What the response has to wait for."""
         self.session: Session | None = None
         """The request to which the call belongs. None: it belongs to none."""
         if self._received is not None:
@@ -276,20 +309,41 @@ class IncomingCall:
                 self.session.note_loss()
         if admission is not None and self.session is not None:
             self.session.proceeds = admission.proceeds
-        if cookies and self._cookie is not None and self.session is not None:
-            self._cookie.receive(cookies, self.session)
+            self.hold = admission.hold_of(path, self.session)
+        if (cookies or tokens) and self._cookie is not None and self.session is not None:
+            if tokens:
+                self._cookies = _with_tokens(self._cookie, cookies, tokens)
+            self._cookie.receive(self._cookies, self.session)
 
-    def http_headers(self, *, is_secure: bool) -> dict[str, str]:
-        """Returns `response_headers`, or the cookie if the request of a browser has written."""
+    def http_headers(
+        self, *, is_secure: bool, method: str = "POST", own: Iterable[tuple[str, str]] = ()
+    ) -> dict[str, str]:
+        """Returns `response_headers`, or the cookie and the token if a user's request has written.
+
+        Args:
+            is_secure: Whether the request came with HTTPS.
+            method: Its method.
+            own: The headers that the application has given the response.
+        """
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return self.response_headers()
+        sharing = sharing_of(method, own)
+        if sharing is Sharing.WANTED:  # Most caches would not store a page that sets a cookie.
+            report_drop("cookie", "the response is for shared caches")
+            return {}
         is_finished = session.is_private  # first, because taking the context ends that
         context = _fitting(session, session.context)
         cookie = self._cookie.extend(
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
-        return {"set-cookie": cookie}
+        headers = {"set-cookie": cookie, TOKEN_HEADER: token_of(cookie)}
+        if len(headers[TOKEN_HEADER]) > TWICE_BYTES_MAX:
+            del headers["set-cookie" if self._has_token else TOKEN_HEADER]
+            report_drop("cookie", "too long for both a cookie and a token")
+        if sharing is Sharing.POSSIBLE:
+            headers["cache-control"] = "private"
+        return headers
 
     def response_headers(self) -> dict[str, str]:
         """Returns the header for the response if there is something that the caller does not know.

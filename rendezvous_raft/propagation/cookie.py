@@ -7,13 +7,15 @@ cookie lists the contexts of the latest requests that wrote, each with the time 
 
 A line that ends with `;s=1` has all writes of its request, so no node is asked for others.
 
-The signature keeps strangers from making a server wait for writes that do not exist.
+The signature keeps strangers from making a server wait for writes that do not exist. For callers
+that keep no cookies, the header `rendezvous-token` has the same value.
 """
 
 from __future__ import annotations
 
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -23,6 +25,9 @@ from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
 
 NAME = "rendezvous"
+TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name
+TWICE_BYTES_MAX = 1_500
+"""A response has a longer value only once. By default, nginx has 4 KiB for all its headers."""
 REQUESTS_MAX = 8
 """Requests in a cookie. One look on the next page covers the markers of all."""
 TEXT_BYTES_MAX = 2_100
@@ -39,6 +44,10 @@ class BrowserCookie:
     """How long all reads of a request together wait for the earlier requests."""
     max_age_s: float
     """How long the cookie names a request."""
+
+    def is_signed(self, value: str) -> bool:
+        """Returns whether a server of this site has made the value of a cookie or a token."""
+        return bool(_verified(self.secret, value))
 
     def receive(self, header: str, session: Session) -> None:
         """Makes the reads of a new request wait for the requests that a `Cookie` header names."""
@@ -66,7 +75,7 @@ class BrowserCookie:
             replaced = lineage.replaced
             context = replace(context, lineage=Lineage(lineage.markers, lineage.unnamed))
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
-        older = [line.text for line in self._lines(header) if not line.is_covered_by(replaced)]
+        older = filter(None, (line.without(replaced) for line in self._lines(header)))
         lines = [newest, *older][:REQUESTS_MAX]
         while len(text := "\n".join(lines)) > TEXT_BYTES_MAX:
             lines.pop()
@@ -77,13 +86,29 @@ class BrowserCookie:
         )
 
     def _lines(self, header: str) -> list[_Line]:
-        """Returns the entries that have not expired. A damaged or foreign cookie has none."""
+        """Returns the entries of all our cookies that have not expired, the newest first.
+
+        A damaged or foreign cookie has none.
+        """
+        lines: dict[str, _Line] = {}
         for cookie in header.split(";") if NAME in header else ():
             name, _, value = cookie.strip().partition("=")
-            if name == NAME and (lines := _verified(self.secret, value)):
+            if name == NAME:
                 now_s = time()
-                return [line for line in lines if line.expires_s > now_s]
-        return []
+                for line in _verified(self.secret, value):
+                    if line.expires_s > now_s:
+                        lines.setdefault(line.context.request_id, line)
+        return sorted(lines.values(), key=lambda line: -line.expires_s)
+
+
+def with_tokens(header: str, tokens: Iterable[str]) -> str:
+    """Returns a `Cookie` header that also has these tokens as cookies."""
+    return ";".join([header, *(f"{NAME}={token}" for token in tokens)])
+
+
+def token_of(set_cookie: str) -> str:
+    """Returns the value in the result of `BrowserCookie.extend`."""
+    return set_cookie[len(NAME) + 1 : set_cookie.index(";")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,12 +120,22 @@ class _Line:
     context: RendezvousContext
     is_finished: bool
 
-    def is_covered_by(self, replaced: tuple[str, ...]) -> bool:
-        """Returns whether later markers have replaced all writes of the request."""
-        lineage = self.context.lineage
-        if lineage is None or lineage.unnamed or not self.is_finished:
-            return False
-        return all(branch_id in replaced for branch_id, _ in lineage.markers)
+    def without(self, replaced: tuple[str, ...]) -> str:
+        """Returns the line without the markers that were replaced. Empty: nothing is left."""
+        context, lineage = self.context, self.context.lineage
+        if lineage is None:
+            return self.text
+        kept = tuple(marker for marker in lineage.markers if marker[0] not in replaced)
+        if self.is_finished and not (kept or lineage.unnamed):
+            return ""
+        if kept == lineage.markers:
+            return self.text
+        context = replace(
+            context,
+            unacknowledged=tuple(one for one in context.unacknowledged if one not in replaced),
+            lineage=Lineage(kept, lineage.unnamed),
+        )
+        return f"{self.expires_s} {context.encode()}{FINISHED * self.is_finished}"
 
 
 @lru_cache(maxsize=256)  # a browser sends the same cookie with each request

@@ -86,6 +86,7 @@ class _Server:
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,
+            path=details.method,
         )
         return new_handler(
             _within(call, function, streams=handler.response_streaming),
@@ -121,27 +122,40 @@ class AioServerInterceptor(_Server, grpc.aio.ServerInterceptor):
 def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
     """Returns a function of the same kind, because asyncio servers treat each kind differently."""
 
+    def held(response: object) -> object:
+        if call.hold is not None:
+            call.hold.wait()
+        return response
+
+    async def held_async(response: object) -> object:
+        if call.hold is not None:
+            await call.hold.wait_async()
+        return response
+
     @wraps(function)
     async def respond(request: object, context: grpc.ServicerContext) -> object:
         with _answering(call, context) as answer:
-            return await function(request, answer)
+            return await held_async(await function(request, answer))
 
     @wraps(function)
     async def respond_often(request: object, context: grpc.ServicerContext) -> AsyncIterator[Any]:
         with _answering(call, context) as answer:
             async with aclosing(function(request, answer)) as responses:
                 async for response in responses:
-                    yield response
+                    yield await held_async(response)
+            await held_async(None)
 
     @wraps(function)
     def respond_in_thread(request: object, context: grpc.ServicerContext) -> object:
         with _answering(call, context) as answer:
-            return function(request, answer)
+            return held(function(request, answer))
 
     @wraps(function)
     def respond_often_in_thread(request: object, context: grpc.ServicerContext) -> Iterator[Any]:
         with _answering(call, context) as answer:
-            yield from function(request, answer)
+            responses = function(request, answer)
+            yield from responses if call.hold is None else map(held, responses)
+            held(None)
 
     if inspect.iscoroutinefunction(function):
         return respond

@@ -11,6 +11,7 @@ from rendezvous_raft.context import CONTEXT_HEADER, DropHook, use_session
 from rendezvous_raft.propagation.calls import (
     IN_REQUEST,
     Admission,
+    Hold,
     IncomingCall,
     RequestStarter,
     counting_drops,
@@ -67,13 +68,20 @@ class ContextMiddleware:
             start_request=self._start_request,
             admission=self._admission,
             cookies=environ.get("HTTP_COOKIE", ""),
+            tokens=environ.get("HTTP_RENDEZVOUS_TOKEN", ""),
+            path=environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", ""),
         )
 
         def start_with_context(
             status: str, headers: list[tuple[str, str]], *exc_info: Any
         ) -> Callable[[bytes], object]:
-            new = call.http_headers(is_secure=environ.get("wsgi.url_scheme") == "https")
-            return start_response(status, [*headers, *new.items()], *exc_info)
+            new = call.http_headers(
+                is_secure=environ.get("wsgi.url_scheme") == "https",
+                method=environ.get("REQUEST_METHOD", "GET"),
+                own=headers,
+            )
+            write = start_response(status, [*headers, *new.items()], *exc_info)
+            return write if call.hold is None else partial(_write_later, call.hold, write)
 
         if call.session is not None:
             environ[IN_REQUEST] = True
@@ -83,12 +91,19 @@ class ContextMiddleware:
         if callable(file_wrapper) and not isinstance(file_wrapper, type):
             environ["wsgi.file_wrapper"] = partial(_wrap_file, file_wrapper, files)
         body = context.run(self._app, environ, start_with_context)
+        if call.hold is not None:  # A server sends the headers only with the body.
+            call.hold.wait()
         # Servers treat these bodies in a special way, and nothing is computed while they are sent.
         if isinstance(body, list | tuple) or any(body is one for one in files):
             return body
         if isinstance(file_wrapper, type) and isinstance(body, file_wrapper):
             return body
-        return _Body(body, context)
+        return _Body(body, context, call.hold)
+
+
+def _write_later(hold: Hold, write: Callable[[bytes], object], part: bytes) -> object:
+    hold.wait()
+    return write(part)
 
 
 def _wrap_file(wrapper: Callable[..., object], files: list[object], *arguments: Any) -> object:
@@ -103,7 +118,8 @@ class _Body:
     The server asks for them after the application has returned, perhaps from another thread.
     """
 
-    def __init__(self, parts: Iterable[bytes], context: Context) -> None:
+    def __init__(self, parts: Iterable[bytes], context: Context, hold: Hold | None) -> None:
+        self._hold = hold
         self._parts = parts
         self._context = context
         self._steps = context.run(iter, parts)
@@ -112,7 +128,11 @@ class _Body:
         return self
 
     def __next__(self) -> bytes:
-        return self._context.run(next, self._steps)
+        try:
+            return self._context.run(next, self._steps)
+        finally:
+            if self._hold is not None:
+                self._hold.wait()
 
     def close(self) -> None:
         close = getattr(self._parts, "close", None)

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
@@ -26,9 +26,11 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import suppressed
-from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.needs import Asked, Cluster, Needs
+from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.sources import LOOK_MAX, Absence, Rule, Source, StaleSnapshot, Witness
 from rendezvous_raft.tracking.writes import ledger
 
@@ -84,7 +86,7 @@ class Budget:
 
 
 @dataclass(slots=True)
-class _Memory:
+class Memory:
     """What the reads of one request share."""
 
     budget: Budget = field(default_factory=Budget)
@@ -93,7 +95,16 @@ class _Memory:
     asked: Asked = field(default_factory=Asked)
     witnesses: dict[str, Witness] = field(default_factory=dict)
     """For sources without one, by server."""
+    other_budgets: dict[str, Budget] = field(default_factory=dict)
+    """For each kind of work by its name, and for holds under the empty name."""
     has_warned: bool = False
+
+
+def memory_of(session: Session) -> Memory:
+    """Returns what the reads of a request share."""
+    if session.reads is None:
+        session.reads = Memory()
+    return cast("Memory", session.reads)
 
 
 class Reader:
@@ -105,6 +116,8 @@ class Reader:
             for one in (client, async_client)
         ]
         self.is_standalone = client is None
+        self.observes = observations.is_on()
+        """Whether reads only report what they find, and neither wait, move nor fail."""
 
     def is_idle(self, session: Session) -> bool:
         """Returns whether no read of the request has anything to wait for."""
@@ -132,11 +145,14 @@ class Reader:
         """
         session = current_session()
         if session is not None and not self.is_idle(session):
-            if session.reads is None:
-                session.reads = _Memory()
+            memory_of(session)
             witness = source.witness if source and not source.snapshot else None
             for rule in rules:
                 if witness and rule.trust_connection and witness.is_settled(session, rule.service):
+                    continue
+                if self.observes:
+                    if decides:
+                        await self._observe(session, rule, source)
                     continue
                 cluster = self._clusters[is_async]
                 read = _Read(session, rule, cluster, is_async=is_async, decides=decides)
@@ -160,6 +176,49 @@ class Reader:
         looks = _Looks(session, rule, source)
         absent = await looks.absent(markers)
         return any(one not in absent and one not in looks.witness.foreign for one in markers)
+
+    async def _observe(self, session: Session, rule: Rule, source: Source | None) -> None:
+        """Looks once for the markers that the context names. No node can delay the read."""
+        earlier = session.earlier.sessions if session.earlier else ()
+        requests = [one for one in (session, *earlier) if not one.is_blank]
+        if source is None:
+            place = observations.place_in_application()
+            _observe_at_node(self._clusters[False], requests, rule, place)
+            return
+        all_needs = [Needs(one, rule, None, session.reads.asked) for one in requests]
+        wanted = {k: v for one in all_needs for k, v in one.wanted(in_snapshot=False).items()}
+        absent = await _Looks(session, rule, source).absent(wanted)
+        doubt = next(filter(None, (one.doubt() for one in all_needs)), None)
+        if late := [one for one in absent if absent[one] is not Absence.NO_LOOK]:
+            cause = f"{source.server} lacks the write {late[0]}"
+            finding = Finding.STALE
+        elif absent or doubt:
+            cause = str(doubt or f"{source.server} cannot show the write {next(iter(absent))}")
+            finding = Finding.UNKNOWN
+        else:
+            if wanted:
+                observations.note(Finding.FRESH, rule.service)
+            return
+        observations.note(finding, rule.service, observations.place_in_application(), cause)
+
+
+def _observe_at_node(
+    cluster: Cluster | None, requests: Iterable[Session], rule: Rule, place: str
+) -> None:
+    """Asks in the background whether the monitors have closed the branches that a read needs."""
+    from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
+
+    def ask() -> None:
+        for request in requests:
+            if error := run_now(Needs(request, rule, cluster, Asked()).wait_for_monitors(0.0)):
+                is_late = evidence.reason_of(error) is Reason.TIMEOUT
+                finding = Finding.STALE if is_late else Finding.UNKNOWN
+                observations.note(finding, rule.service, place, str(error))
+                return
+        observations.note(Finding.FRESH, rule.service)
+
+    if cluster is not None:
+        background.run_in_thread(cluster.client, ask)
 
 
 class _Looks:
@@ -281,7 +340,7 @@ class _Read:
     ) -> None:
         self._session, self._rule, self._is_async = session, rule, is_async
         self._decides = decides
-        self._memory: _Memory = session.reads
+        self._memory: Memory = session.reads
         self._proceeds = session.proceeds or rule.on_timeout == "proceed"
         self._began_s = time.monotonic()
         self._has_paused = False

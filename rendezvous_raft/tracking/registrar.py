@@ -250,6 +250,7 @@ def _send(
         regions=spec.regions,
         branch_id=spec.branch_id,
         tag=spec.tag,
+        monitored=spec.monitored,
         locator=spec.locator,
         timeout=timeout_s,
     )

@@ -351,8 +351,12 @@ class Ledger:
         """Returns False for a write that was rolled back, or that the request itself has open."""
         if (ended := self._ended.get(branch_id)) is not None:
             return ended[0] != _EVERYWHERE
+        return not self.is_open(branch_id, session)
+
+    def is_open(self, branch_id: str, session: Session) -> bool:
+        """Returns whether a request has begun a write in this process, and not ended it."""
         write = self._open.get(branch_id)
-        return write is None or write.session.identity is not session.identity
+        return write is not None and write.session.identity is session.identity
 
     def server_of(self, branch_id: str) -> str:
         """Returns the identity of the server that has a write, also an open one. Empty: unknown."""

@@ -166,6 +166,26 @@ def test_the_worker_reads_the_post_after_it_has_arrived(directory: Path) -> None
         assert "is b'Hello!'" in "".join(read)
 
 
+def test_the_search_finds_the_post_of_a_browser_and_of_an_api_client(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker, site, curl = commands_of("search_index.py")
+    port = str(free_ports(1)[0])
+    monkeypatch.setenv("FLASK_RUN_PORT", port)
+    monkeypatch.setenv("RENDEZVOUS_ENDPOINTS", os.environ["EU_NODE"])
+    url = shlex.split(curl)[-1].replace("5000", port)
+    with running(worker, directory) as jobs, running(site, directory) as lines:
+        line_with("[queues]", jobs)
+        line_with("Running on", lines)
+        with httpx.Client(timeout=30) as browser:
+            page = browser.post(url, data={"text": "hello"}, follow_redirects=True)
+        assert page.json() == {"posts": ["hello"], "is_current": True}
+        answer = httpx.post(url, data={"text": "again"}, timeout=30)
+        token = {"rendezvous-token": answer.headers["rendezvous-token"]}
+        page = httpx.get(answer.next_request.url, headers=token, timeout=30)
+        assert page.json() == {"posts": ["again"], "is_current": True}
+
+
 def test_the_monitor_finds_the_order(directory: Path) -> None:
     start, write = commands_of("table_monitor.py")
     with running(start, directory):

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).parents[2]
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
-COMMANDS = "".join(re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)).splitlines()
+STEPS = TUTORIAL.split("\n## ")
 READY = re.compile(r'^ready;|Booting worker|\[queues\]|"nodes"')
 
 
@@ -31,15 +31,21 @@ def start(stack, command):
     return process
 
 
-def keep_running(stack, command):
-    """Returns the line with which a server says that it is ready."""
+def keep_running(stack, command, log):
+    """Returns the line with which a server says that it is ready. The others go into the log."""
+
+    def copy_output():
+        for line in process.stdout:
+            sys.stdout.write(line)
+            log.append(line)
+
     process = start(stack, command)
     for line in process.stdout:
         sys.stdout.write(line)
         if "is not installed" in line:
             pytest.skip(line)
         if READY.search(line):
-            reader = threading.Thread(target=sys.stdout.writelines, args=(process.stdout,))
+            reader = threading.Thread(target=copy_output)
             reader.start()
             stack.callback(reader.join)
             stack.callback(process.terminate)
@@ -51,6 +57,22 @@ def keep_running(stack, command):
     "visits", [2, pytest.param(3, marks=pytest.mark.long)], ids=["standalone", "cluster"]
 )
 def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, monkeypatch):
+    (without, *protected), _ = follow({1, 3, 5, 6}, visits, tmp_path, monkeypatch)
+    assert [int(count) > 0 for count in re.findall(r"(\d+) of 200", without)] == [True, True]
+    assert protected == ["0 of 200 pages and 0 of 200 tasks missed their post\n"] * (visits - 1)
+    assert protected[0] in TUTORIAL
+
+
+@pytest.mark.long
+def test_observing_finds_as_many_stale_reads_as_the_visitor(tmp_path, monkeypatch):
+    monkeypatch.setenv("LAG", "2")  # no write arrives between a look and its read
+    (_, missed), log = follow({1, 3, 4}, 2, tmp_path, monkeypatch)
+    places = dict(reversed(row) for row in re.findall(r"(\d+)  blog  (blog/\w+.py)", log))
+    assert [places["blog/views.py"], places["blog/tasks.py"]] == re.findall(r"(\d+) of 200", missed)
+
+
+def follow(steps, visits, tmp_path, monkeypatch):
+    """Returns the outputs of `visit.py` in these steps, and that of the servers."""
     leftovers = shutil.ignore_patterns("*.env", "*.toml")
     monkeypatch.chdir(shutil.copytree(ROOT / "examples/blog", tmp_path / "blog", ignore=leftovers))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
@@ -59,15 +81,17 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, mon
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
     assert "rendezvous" not in "".join(map(Path.read_text, Path("blog").glob("*.py"))).lower()
-    counts = []
+    counts, log = [], []
+    chosen = "".join(part for number, part in enumerate(STEPS) if number in {2, *steps})
+    commands = "".join(re.findall(r"```sh\n(.*?)```", chosen, re.DOTALL)).splitlines()
     with ExitStack() as servers, ExitStack() as blog:
-        for line in COMMANDS:
+        for line in commands:
             command, _, comment = line.partition("  # ")
             if "rendezvous dev" in command:  # a test cannot have the default ports
-                ready = json.loads(keep_running(servers, f"{command} --base-port 0 --json"))
+                ready = json.loads(keep_running(servers, f"{command} --base-port 0 --json", log))
                 monkeypatch.setenv("RENDEZVOUS_ENDPOINTS", ready["nodes"][0]["grpc"])
             elif comment:
-                keep_running(blog if "blog." in command else servers, command)
+                keep_running(blog if "blog." in command else servers, command, log)
             else:
                 process = start(blog, command)
                 output = process.communicate()[0]
@@ -80,10 +104,7 @@ def test_the_blog_misses_its_posts_only_without_rendezvous(visits, tmp_path, mon
                     blog.close()
                     if len(counts) == visits:
                         break
-    without, *protected = counts
-    assert [int(count) > 0 for count in re.findall(r"(\d+) of 200", without)] == [True, True]
-    assert protected == ["0 of 200 pages and 0 of 200 tasks missed their post\n"] * (visits - 1)
-    assert protected[0] in TUTORIAL
+    return counts, "".join(log)
 
 
 def test_the_router_keeps_a_transaction_on_the_primary(monkeypatch):

@@ -20,8 +20,10 @@ from rendezvous_raft import (
     current_context,
     use_context,
 )
+from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.context import Session, prepare_switch
+from rendezvous_raft.context import Session, current_session, prepare_switch
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.instrumentor import Instrumentor
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
@@ -64,6 +66,11 @@ def browser(store, rendezvous_server):
         store.wait(RULES)
         store.wait(RULES)
         return "page"
+
+    @site.route("/counted", methods=["GET", "POST"])
+    def count_visit():
+        place()
+        return "page", list(flask.request.args.items())
 
     return site.test_client()
 
@@ -120,10 +127,93 @@ async def test_the_cookie_of_an_asgi_application_joins_its_own(store, rendezvous
     transport = httpx.ASGITransport(Starlette(routes=[Route("/", handle)]))
     async with httpx.AsyncClient(transport=transport, base_url="https://shop.test") as http:
         own, ours = (await http.get("/")).headers.get_list("set-cookie")
-        await http.get("/")
+        token = (await http.get("/")).headers[cookie.TOKEN_HEADER]
+        assert waits(rendezvous_server) == 1
+        http.cookies.clear()
+        await http.get("/", headers={cookie.TOKEN_HEADER: token})
     assert own == "own=1"
     assert ours.endswith("Max-Age=60; Path=/; HttpOnly; SameSite=Lax; Secure")
-    assert waits(rendezvous_server) == 1
+    assert waits(rendezvous_server) == 3
+
+
+def test_a_caller_without_cookies_sends_the_token_back(browser, rendezvous_server):
+    api = browser.application.test_client(use_cookies=False)
+    first, second = (api.post("/").headers for _ in range(2))
+    tokens = [one[cookie.TOKEN_HEADER] for one in (first, second)]
+    assert first["set-cookie"].startswith(f"rendezvous={tokens[0]};")
+    rendezvous_server.become_visible("orders")
+    browser.post("/")
+    for caller, sent, expected in [
+        (api, tokens[0], 1),
+        (api, f"{tokens[0]}, {tokens[1]},{tokens[0]}", 2),
+        (api, f"{tokens[0][1:]}, ü;rendezvous=,", 0),
+        (browser, tokens[0], 2),
+    ]:
+        before = waits(rendezvous_server)
+        assert caller.get("/", headers={cookie.TOKEN_HEADER: sent}).text == "page"
+        assert waits(rendezvous_server) - before == expected
+    both = api.post("/", headers={cookie.TOKEN_HEADER: tokens[0]}).headers[cookie.TOKEN_HEADER]
+    before = waits(rendezvous_server)
+    api.get("/", headers={cookie.TOKEN_HEADER: both})
+    assert waits(rendezvous_server) - before == 2
+
+
+@pytest.mark.parametrize(
+    ("method", "own", "has_cookie", "added"),
+    [
+        ("GET", {}, True, ["private"]),
+        ("GET", {"Cache-Control": "no-cache"}, True, ["private"]),
+        ("GET", {"Cache-Control": "public, max-age=0"}, True, ["private"]),
+        ("GET", {"Expires": "Thu, 01 Jan 1970 00:00:00 GMT"}, True, ["private"]),
+        ("GET", {"Expires": "-1"}, True, ["private"]),
+        ("GET", {"Cache-Control": "Private, max-age=600"}, True, []),
+        ("GET", {"Cache-Control": "no-store"}, True, []),
+        ("GET", {"Cache-Control": "public, max-age=600"}, False, []),
+        ("HEAD", {"Cache-Control": "max-age=0, s-maxage=600"}, False, []),
+        ("GET", {"Cache-Control": 'private="x-user", max-age=600'}, False, []),
+        ("GET", {"Cache-Control": "private", "CDN-Cache-Control": "max-age=600"}, False, []),
+        ("GET", {"Surrogate-Control": "max-age=600"}, False, []),
+        ("GET", {"Expires": "Fri, 01 Jan 2100 00:00:00 GMT"}, False, []),
+        ("POST", {}, True, []),
+        ("POST", {"Cache-Control": "public, max-age=600"}, True, ["private"]),
+    ],
+)
+def test_no_shared_cache_may_store_the_cookie(method, own, has_cookie, added, browser):
+    headers = browser.open("/counted", method=method, query_string=own).headers
+    assert ("set-cookie" in headers, cookie.TOKEN_HEADER in headers) == (has_cookie, has_cookie)
+    kept = [own["Cache-Control"]] if "Cache-Control" in own else []
+    assert headers.getlist("cache-control") == kept + added
+
+
+@pytest.mark.parametrize("services", [1, 4, 16])
+def test_the_cookie_and_the_token_fit_into_the_buffer_of_nginx(services, store):
+    site = flask.Flask("shop")
+
+    @site.post("/")
+    def write():
+        session = current_session()
+        for number in range(services):
+            marker = IdFactory().branch_id(f"service-{number}")
+            session.name_marker(marker, "p.12345678.12345678.0123456789", is_registered=False)
+        return ""
+
+    browser = site.test_client()
+    for _ in range(cookie.REQUESTS_MAX):
+        headers = browser.post("/").headers
+        assert "set-cookie" in headers
+        assert len(str(headers)) < 3_400
+
+
+def test_an_older_request_in_the_cookie_loses_its_replaced_markers():
+    jar, header = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=60), ""
+    for number in range(3):
+        own, earlier = f"orders-{number}", f"orders-{number - 1}"
+        lineage = Lineage(((own, "here"),), replaced=(earlier,))
+        context = RendezvousContext(f"r{number}", None, 1, (own,), lineage=lineage)
+        header = jar.extend(header, context, is_secure=False).partition(";")[0]
+    jar.receive(header, session := Session.private("next"))
+    named = [(one.request_id, *one.markers, *one.unnamed) for one in session.earlier.sessions]
+    assert named == [("r2", "orders-2"), ("r1",), ("r0",)]
 
 
 @pytest.mark.parametrize("field", ["start_requests", "cookie_secret"])

@@ -21,6 +21,7 @@ from rendezvous_raft.monitor.settings import DynamoDbProbeConfig
 from rendezvous_raft.shims.dynamodb import DynamoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking import observations
 from rendezvous_raft.types import BranchId
 
 pytestmark = pytest.mark.slow
@@ -57,6 +58,23 @@ def table(rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch) -> Ite
         for instrumentor in instrumentors:
             instrumentor.uninstrument()
     assert BaseClient._make_api_call is original
+
+
+def test_an_observer_reports_what_would_wait_or_be_refused(
+    request: pytest.FixtureRequest, rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found: list[tuple[str, str]] = []
+    monkeypatch.setenv("RENDEZVOUS_OBSERVE", "1")
+    monkeypatch.setattr(observations, "note", lambda *all_of: found.append(all_of[:3:2]))
+    table = request.getfixturevalue("table")
+    with rendezvous_server.client().request():
+        table.put_item(Item={"id": "1"})
+        assert table.get_item(Key={"id": "1"})["Item"]["id"] == "1"
+        rendezvous_server.open_branches()  # waits for the background
+        table.delete_item(Key={"id": "1"})
+    assert table.scan()["Items"] == []
+    assert [finding for finding, _ in found] == ["stale", "refused"]
+    assert all("test_instrument_dynamodb.py" in place for _, place in found)
 
 
 def content(table: Any) -> Any:

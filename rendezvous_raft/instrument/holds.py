@@ -1,0 +1,148 @@
+"""Delays what leaves a request until the monitors have seen its writes in all regions.
+
+After that, every reader sees the writes, also one that gets no context: another user, the receiver
+of a webhook, or whoever opens a mail. A hold never fails. If it ends without evidence, it is
+counted.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.checks import check_timeout
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.errors import InvalidArgument, RendezvousError
+from rendezvous_raft.instrument import cluster
+from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.blocks import is_tracked
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.reads import Budget, memory_of
+from rendezvous_raft.tracking.writes import ledger
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client.results import BranchDescription
+
+TIMEOUT_S = 5.0
+NEEDS_CLUSTER = cluster.NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
+UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
+
+
+def hold(timeout: float = TIMEOUT_S) -> bool:
+    """Blocks until the writes of the current request are visible in all regions.
+
+    Call it after the commit, and before you tell somebody who gets no context, for example by mail
+    or on a websocket. It needs a cluster.
+
+    Args:
+        timeout: How many seconds all holds of the request wait together.
+
+    Returns:
+        False if the writes may not be visible: the time is over, no node answers, or a transaction
+        of the request is still open. That is counted.
+    """
+    session = current_session()
+    timeout_s = check_timeout("timeout", timeout)
+    return session is None or Hold(session, timeout_s).wait()
+
+
+async def hold_async(timeout: float = TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
+    """Does the same as `hold`, without blocking the event loop."""
+    session = current_session()
+    timeout_s = check_timeout("timeout", timeout)
+    return session is None or await Hold(session, timeout_s).wait_async()
+
+
+def check_fields(is_on: object, field: str, patterns: object, timeout: float) -> None:
+    """Raises `InvalidArgument` for a mistake in `hold`, its patterns or `hold_timeout`."""
+    if not isinstance(is_on, bool):
+        raise InvalidArgument.for_field("hold", "must be true or false")
+    check_timeout("hold_timeout", timeout)
+    if patterns is None:
+        return
+    is_list = isinstance(patterns, list | tuple) and all(isinstance(one, str) for one in patterns)
+    if not (is_list and patterns):
+        raise InvalidArgument.for_field(field, "must be a list of one or more patterns")
+    if not is_on:
+        raise InvalidArgument.for_field(field, "needs hold = true")
+
+
+@dataclass(frozen=True, slots=True)
+class HeldPaths:
+    """The paths of calls whose responses are held, or the hosts of calls that are held."""
+
+    patterns: Sequence[str]
+    timeout_s: float
+
+    def matches(self, name: str) -> bool:
+        """Returns whether a path or a host is among them."""
+        return any(fnmatchcase(name, pattern) for pattern in self.patterns)
+
+
+class Hold:
+    """The hold of one response or call. A wait returns at once if nothing was written since.
+
+    Args:
+        session: The request.
+        timeout_s: How long all its holds wait together.
+        is_response: Whether the request has just arrived. Its caller then is responsible for the
+            writes so far, and may keep a transaction open until it gets the response.
+    """
+
+    def __init__(self, session: Session, timeout_s: float, *, is_response: bool = False) -> None:
+        self._session, self._timeout_s, self._is_response = session, timeout_s, is_response
+        self._inherited = frozenset(session.markers if is_response else ())
+        self._changes = -1
+        self._is_visible = True
+
+    def wait(self) -> bool:
+        """See `hold`."""
+        return run_now(self._wait(is_async=False))
+
+    async def wait_async(self) -> bool:
+        """See `hold`."""
+        return await self._wait(is_async=True)
+
+    async def _wait(self, *, is_async: bool) -> bool:
+        session = self._session
+        is_idle = not session.has_writes if self._is_response else session.is_blank
+        if is_idle or session.changes == self._changes or observations.is_on():
+            return self._is_visible
+        self._changes, memory = session.changes, memory_of(session)
+        budget, began_s = memory.other_budgets.setdefault("", Budget()), time.monotonic()
+        try:
+            left_s = self._timeout_s - budget.spent_s(began_s)
+            problem = await self._find_problem(left_s, is_async=is_async)
+        except RendezvousError as error:
+            problem = str(error)
+        finally:
+            budget.charge(began_s, time.monotonic())
+        if problem and self._is_visible:  # a streamed response counts once
+            warning = f"a hold has ended without evidence: {problem}"
+            evidence.count(evidence.Reason.HOLD, "" if memory.has_warned else warning)
+            memory.has_warned = True
+        self._is_visible &= not problem
+        return not problem
+
+    async def _find_problem(self, left_s: float, *, is_async: bool) -> str:
+        """Waits. Returns why some writes may not be visible, or an empty text."""
+        if cluster.is_standalone():
+            return f"hold() {NEEDS_CLUSTER}"
+        session = self._session
+        named = {*session.markers, *session.unacknowledged} - self._inherited
+        uncommitted = {one for one in named if ledger.is_open(one, session)}
+
+        def selects(branch: BranchDescription) -> bool:
+            if ledger.is_open(branch.branch_id, session) or is_tracked(branch.service):
+                uncommitted.add(branch.branch_id)
+                return False
+            is_own = branch.branch_id not in self._inherited
+            return branch.monitored and is_own and ledger.is_needed(branch.branch_id, session)
+
+        closes = cluster.closes(is_async=is_async)
+        await closes.wait(session, named - uncommitted, selects, left_s)
+        return UNCOMMITTED if uncommitted else ""

@@ -1,0 +1,286 @@
+"""Lets a page wait for work that leaves no marker, such as the update of a search index.
+
+Each job is a branch without a monitor, which its worker closes. The context of its message has the
+id of that branch as its zone. So the worker knows which branch is its own, also if the request has
+sent several jobs, and every SDK and every queue passes that on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import Future, wait
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial, wraps
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client._ids import IdFactory, branch_prefix
+from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
+from rendezvous_raft.client.checks import check_policy, check_timeout
+from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context.session import is_placeholder
+from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument, RendezvousError
+from rendezvous_raft.instrument import cluster
+from rendezvous_raft.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.reads import RECENT_S, Budget, memory_of
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client import Client
+    from rendezvous_raft.client.results import BranchDescription
+
+NAME_LENGTH_MAX = 36
+"""With it, the zone of a message has room for two jobs. With 15 characters, it has for three."""
+REPORT_S = 2.0
+"""How long the end of a job waits for the cluster. The report then continues in the background."""
+PATIENCE_S = 60.0
+"""How long it does."""
+PAUSE_S = 0.02
+LATE = "Is a worker running, and was its job sent within `with work.expected():`?"
+
+ValueT = TypeVar("ValueT")
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+_ids = IdFactory()
+_log = logging.getLogger(__name__)
+
+
+class Block(Generic[ValueT]):
+    """Works with `with`, with `async with`, and as the decorator of a function."""
+
+    def __init__(self, steps: Callable[..., AbstractAsyncContextManager[ValueT]]) -> None:
+        self._steps = steps
+        self._entered: list[AbstractAsyncContextManager[ValueT]] = []
+
+    def __enter__(self) -> ValueT:
+        self._entered.append(self._steps(is_async=False))
+        return run_now(self._entered[-1].__aenter__())
+
+    def __exit__(self, *error: object) -> None:
+        run_now(self.__aexit__(*error))
+
+    async def __aenter__(self) -> ValueT:
+        self._entered.append(self._steps(is_async=True))
+        return await self._entered[-1].__aenter__()
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._entered.pop().__aexit__(*cast("tuple[Any, Any, Any]", error))
+
+    def __call__(self, function: FunctionT) -> FunctionT:
+        """Returns a function that runs within such a block.
+
+        Raises:
+            TypeError: It is a generator function, whose body would run after the block.
+        """
+        if isgeneratorfunction(function) or isasyncgenfunction(function):
+            raise TypeError(f"{function!r} is a generator function. Use a block in its body")
+
+        @wraps(function)
+        def call(*arguments: Any, **options: Any) -> Any:
+            with Block(self._steps):
+                return function(*arguments, **options)
+
+        @wraps(function)
+        async def call_async(*arguments: Any, **options: Any) -> Any:
+            async with Block(self._steps):
+                return await function(*arguments, **options)
+
+        return cast("FunctionT", call_async if iscoroutinefunction(function) else call)
+
+
+class Work:
+    """A kind of job for which readers can wait. Outside of a request, its blocks do nothing.
+
+    Args:
+        name: The same in the sender, the worker and the reader, and not the service of a rule.
+        timeout: How many seconds a request waits for this work.
+        on_timeout: What happens then. `"raise"`: `awaited` raises the error. `"proceed"`: it yields
+            False, and that is counted. The jobs in a cookie or a token never cause an error.
+
+    Raises:
+        InvalidArgument: An argument is invalid, or the process is standalone.
+
+    Example:
+        ```python
+        indexing = Work("search-index")
+
+        with indexing.expected():  # in the view that writes
+            update_index.delay(post.id)
+
+        with indexing.performed():  # in the task
+            index.add(post)
+
+        with indexing.awaited():  # in the view that searches
+            results = index.search(words)
+        ```
+    """
+
+    def __init__(self, name: str, *, timeout: float = 5.0, on_timeout: OnTimeout = "raise") -> None:
+        given: object = name
+        is_valid = isinstance(given, str) and 0 < len(given) <= NAME_LENGTH_MAX
+        if not is_valid or branch_prefix(name) != f"{name}-":
+            raise InvalidArgument.for_field(
+                "name", f"must be 1 to {NAME_LENGTH_MAX} letters, digits and any of _.:/@-"
+            )
+        check_policy("on_timeout", on_timeout)
+        if cluster.is_standalone():
+            cause = "a worker leaves no marker that a reader could look for"
+            raise InvalidArgument.for_field(f"Work({name!r})", cluster.NEEDS_CLUSTER.format(cause))
+        self.name = name
+        self._timeout_s, self._on_timeout = check_timeout("timeout", timeout), on_timeout
+
+    def expected(self) -> Block[None]:
+        """Announces one job. Send it within the block. If the block raises, nobody waits for it."""
+        return Block(lambda **_: self._expect())
+
+    def performed(self) -> Block[None]:
+        """Reports the end of the job at the end of the block. If it raises, the job stays open."""
+        return Block(self._perform)
+
+    def awaited(self) -> Block[bool]:
+        """Waits before the block for the jobs of this request, and of its cookie or token.
+
+        Yields whether all of them have ended. Instrumented reads then see what they have written.
+        """
+        return Block(self._await)
+
+    @asynccontextmanager
+    async def _expect(self) -> AsyncGenerator[None]:
+        from rendezvous_raft.tracking.registrar import Registration  # noqa: PLC0415 - loads gRPC
+
+        if (session := current_session()) is None:
+            yield
+            return
+        branch_id = _ids.branch_id(self.name)
+        spec = BranchSpec(self.name, branch_id=branch_id, monitored=False)
+        job = Registration(cluster.closes(is_async=False).client, session, spec, is_urgent=False)
+        session.note_shared()  # A worker in a thread gets no context, and may write after the end.
+        jobs = [*(one for one in _jobs_in(session) if not self._is_own(one)), branch_id]
+        while len(",".join(jobs)) > NAME_BYTES_MAX:
+            _log.error("Readers wait for %s in vain: one message has too many jobs", jobs.pop(0))
+        try:
+            with use_session(session.in_zone(",".join(jobs))):
+                yield
+        except BaseException:
+            job.withdraw()
+            raise
+
+    @asynccontextmanager
+    async def _perform(self, *, is_async: bool) -> AsyncGenerator[None]:
+        from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
+
+        session = current_session()
+        yield
+        if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
+            return
+        closes = cluster.closes(is_async=False)
+        background.hurry()
+        call = partial(_report, closes.client, session, jobs[0])
+        report: Future[None] = background.run_in_thread(closes.client, call)
+        if closes.has_outage:
+            return
+        # Some workers end their process after each job, without waiting for threads.
+        if is_async:
+            await asyncio.wait([asyncio.wrap_future(report)], timeout=REPORT_S)
+        else:
+            wait([report], REPORT_S)
+        if not report.done():
+            closes.note_outage("the end of a job is not confirmed")
+        elif error := report.exception():
+            _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
+
+    @asynccontextmanager
+    async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
+        session = current_session()
+        if session is None or observations.is_on():
+            yield True
+        else:
+            yield await self._wait(session, is_async=is_async)
+
+    async def _wait(self, session: Session, *, is_async: bool) -> bool:
+        earlier, memory = session.earlier, memory_of(session)
+        budget, began_s = memory.other_budgets.setdefault(self.name, Budget()), time.monotonic()
+        deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
+        try:
+            for one in (session, *(earlier.sessions if earlier else ())):
+                is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
+                error = await self._wait_for(
+                    one, deadline_s, is_cookie=is_cookie, is_async=is_async
+                )
+                if error is not None:
+                    error.add_note(LATE)
+                    reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
+                    if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
+                        raise error
+                    warning = "" if memory.has_warned else f"{self.name}: {error}. {LATE}"
+                    evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
+                    memory.has_warned = True
+                    return False
+        finally:
+            budget.charge(began_s, time.monotonic())
+            session.note_change()  # reads must ask for the writes of the workers
+        return True
+
+    async def _wait_for(
+        self,
+        request: Session,
+        deadline_s: float,
+        *,
+        is_cookie: bool,
+        is_async: bool,
+    ) -> RendezvousError | None:
+        """Returns why the jobs of one request may not have ended."""
+        if request.is_private and not request.unnamed:
+            return None
+        own = _jobs_in(request)  # a worker must not wait for its own job
+        # A job that has failed must not delay each page for as long as the cookie lasts.
+        old_ms = int((time.time() - RECENT_S) * 1_000) if is_cookie else 0
+        abandoned: list[str] = []
+
+        def is_needed(job: str) -> bool:
+            is_old = horizon.covered([job], horizon.as_digits(old_ms))
+            abandoned.extend(is_old)
+            return not is_old and job not in own
+
+        def selects(branch: BranchDescription) -> bool:
+            return branch.service == self.name and is_needed(branch.branch_id)
+
+        named = [one for one in request.unacknowledged if self._is_own(one) or is_placeholder(one)]
+        young = set(named).difference(own, horizon.covered(named, horizon.as_digits(old_ms)))
+        try:
+            closes = cluster.closes(is_async=is_async)
+            await closes.wait(request, young, selects, deadline_s - time.monotonic())
+        except RendezvousError as error:
+            return error
+        return DeadlineExceeded(f"the branch {abandoned[0]} is still open") if abandoned else None
+
+    def _is_own(self, branch_id: str) -> bool:
+        return horizon.split(branch_id)[0] == f"{self.name}-"
+
+
+def _jobs_in(session: Session) -> list[str]:
+    return [one for one in (session.zone or "").split(",") if horizon.split(one)[0]]
+
+
+def _report(client: Client, session: Session, job: str) -> None:
+    """Closes the branch of a job, but only when readers can learn of the job's own writes."""
+    deadline_s, problem = time.monotonic() + PATIENCE_S, "some of its writes are not registered"
+    pause_s = PAUSE_S
+    while time.monotonic() < deadline_s:
+        try:
+            with use_session(session):
+                required = [job, *session.unacknowledged][:REQUIRED_BRANCHES_MAX]
+                if not client.describe_request(required_branches=required).missing_branches:
+                    client.close_branch(job, all_regions=True, request_id=session.request_id)
+                    return
+        except RendezvousError as error:
+            problem = str(error)
+        time.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, REPORT_S)
+    _log.error("Readers wait for %s until they time out: %s", job, problem)

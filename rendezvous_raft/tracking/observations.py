@@ -1,0 +1,205 @@
+"""Counts and logs what `rendezvous run --observe` finds, with the place in the application's code.
+
+An application has many processes, and some end without running their exit handlers. So each process
+sends its findings at once through a named pipe to `rendezvous run`, which prints the summary.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import logging
+import os
+import sys
+import sysconfig
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from enum import StrEnum
+from functools import cache
+from types import FrameType
+from typing import Any
+
+from rendezvous_raft import inputs
+from rendezvous_raft.client.evidence import optional_counter
+
+VARIABLE = "RENDEZVOUS_OBSERVE"
+PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"
+PLACES_MAX = 1_000
+"""Places that a process tells apart."""
+PLACE_LENGTH_MAX = 200
+"""With it, a line fits into one write to a pipe, so lines of several processes do not mix."""
+_LIBRARIES = {
+    *("asgiref", "asyncpg", "boto3", "botocore", "ddtrace", "django", "eventlet", "gevent"),
+    *("MySQLdb", "opentelemetry", "psycopg", "psycopg2", "pymongo", "pymysql", "redis"),
+    *("s3transfer", "sentry_sdk", "sqlalchemy", "wrapt", *sys.stdlib_module_names),
+}
+"""What stands between an application and its datastore, if the application is installed too."""
+
+
+class Finding(StrEnum):
+    """What was found about a call."""
+
+    FRESH = "fresh"
+    """The server of a read had all writes of the request."""
+    STALE = "stale"
+    """It lacked one."""
+    UNKNOWN = "unknown"
+    """There was no evidence either way."""
+    REFUSED = "refused"
+    """A write that cannot be tracked would have raised `NotSupported`."""
+
+
+Key = tuple[str, str, str]
+"""A finding, a service and a place."""
+
+_TITLES = {
+    Finding.STALE: "Stale reads, whose server lacked a write of their request",
+    Finding.UNKNOWN: "Reads without evidence either way",
+    Finding.REFUSED: "Writes that cannot be tracked, and are refused without --observe",
+}
+_log = logging.getLogger(__name__)
+_counts: Counter[Key] = Counter()
+_unsent: Counter[Key] = Counter()
+_lock = threading.RLock()
+
+
+def is_on() -> bool:
+    """Returns whether this process only observes."""
+    return VARIABLE in os.environ and inputs.is_switched_on(VARIABLE, os.environ)
+
+
+def note(finding: Finding, service: str, place: str = "", cause: str = "") -> None:
+    """Counts a finding. Logs the 1st, the 10th, the 100th and so on at each place. Never blocks."""
+    key = finding.value, service, place
+    with _lock:
+        if key not in _counts and len(_counts) >= PLACES_MAX:
+            key = finding.value, service, "other places"
+        _counts[key] += 1
+        _unsent[key] += 1
+        count, counter = _counts[key], _counter()
+        _send()
+    if counter is not None:
+        counter.labels(finding.value).inc()
+    if finding is not Finding.FRESH and str(count).rstrip("0") == "1":
+        what = f"write would be {finding}" if finding is Finding.REFUSED else f"read is {finding}"
+        _log.warning(
+            "Rendezvous observes: a %s at %s (%d so far)%s",
+            what,
+            place,
+            count,
+            cause and f": {cause}",
+        )
+
+
+def place_in_application() -> str:
+    """Returns the file, the line and the function from which the application has made this call."""
+    installed = None
+    for frame in _callers():
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package == "rendezvous_raft":
+            continue
+        file = frame.f_code.co_filename
+        place = f"{file.removeprefix(_directory())}:{frame.f_lineno} in {frame.f_code.co_name}"
+        if _is_own(file):
+            return place[-PLACE_LENGTH_MAX:]
+        if package not in _LIBRARIES:
+            installed = installed or place
+    return (installed or "an unknown place")[-PLACE_LENGTH_MAX:]
+
+
+def add_line(counts: Counter[Key], line: bytes) -> None:
+    """Adds what a process has sent through the pipe."""
+    with suppress(TypeError, ValueError):
+        finding, service, place, count = json.loads(line)
+        counts[str(finding), str(service), str(place)] += int(count)
+
+
+def summary(counts: Mapping[Key, int]) -> str:
+    """Returns the findings as text, with the most frequent places first."""
+    totals: Counter[str] = Counter()
+    for (finding, _, _), count in counts.items():
+        totals[finding] += count
+    reads = totals.total() - totals[Finding.REFUSED]
+    lines = [
+        f"Rendezvous observed {totals[Finding.STALE]} stale reads among {reads} after a write."
+    ]
+    if not reads:
+        lines.append(
+            "Check `servers` and `start_requests` in the rules, and run `rendezvous doctor`."
+        )
+    for finding, title in _TITLES.items():
+        if totals[finding]:
+            lines.append(f"{title}:")
+            rows = sorted((-n, key[1], key[2]) for key, n in counts.items() if key[0] == finding)
+            lines += (f"{-n:8}  {service and f'{service}  '}{place}" for n, service, place in rows)
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _send() -> None:
+    """Sends the counts. If the pipe is full, the next call does."""
+    if not (path := os.environ.get(PIPE_VARIABLE)):
+        return
+    # It stays closed between two calls: a daemon closes all descriptors, and reuses their numbers.
+    with suppress(OSError):
+        pipe = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
+        try:
+            for key, count in list(_unsent.items()):
+                os.write(pipe, json.dumps([*key, count], ensure_ascii=True).encode() + b"\n")
+                del _unsent[key]
+        finally:
+            os.close(pipe)
+
+
+def _callers() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - the documented way
+    # SQLAlchemy runs its drivers for asyncio in a greenlet, whose parent has the application.
+    greenlets: Any = sys.modules.get("greenlet")
+    greenlet = greenlets and greenlets.getcurrent()
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+        if frame is None and greenlet is not None and (greenlet := greenlet.parent) is not None:
+            frame = greenlet.gr_frame
+
+
+def _is_own(file: str) -> bool:
+    """Returns whether a file is neither part of Python nor installed."""
+    is_installed = "site-packages" in file or "dist-packages" in file
+    return not (is_installed or file.startswith(("<frozen", *_python_directories())))
+
+
+@cache
+def _python_directories() -> tuple[str, ...]:
+    return tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "scripts"))
+
+
+@cache
+def _directory() -> str:
+    with suppress(OSError):
+        return os.getcwd().rstrip(os.sep) + os.sep  # noqa: PTH109 - a prefix of texts
+    return ""
+
+
+@cache
+def _counter() -> Any:
+    return optional_counter("rendezvous_observed", "Calls that --observe has seen.", "finding")
+
+
+@atexit.register
+def _print_unsent() -> None:
+    """Prints the summary of a process that `rendezvous run` has not started, or has outlived."""
+    with _lock:
+        _send()
+        if _unsent:
+            sys.stderr.write(summary(_unsent))
+
+
+def _forget() -> None:
+    global _lock  # noqa: PLW0603 - another thread may have held it
+    _lock = threading.RLock()
+    _unsent.clear()
+
+
+os.register_at_fork(after_in_child=_forget)

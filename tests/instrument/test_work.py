@@ -1,0 +1,190 @@
+"""Pages that wait for a worker. `tests/examples` has the same with real Celery and a cluster."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+
+import flask
+import pytest
+
+from rendezvous_raft import (
+    DeadlineExceeded,
+    InvalidArgument,
+    RendezvousContext,
+    Unavailable,
+    current_context,
+    use_context,
+)
+from rendezvous_raft.client.evidence import reads_without_evidence
+from rendezvous_raft.client.mistakes import unknown_names
+from rendezvous_raft.context import current_session
+from rendezvous_raft.instrument import Rule, Work, work
+from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
+from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
+
+pytestmark = pytest.mark.slow
+
+INDEX = Work("index", timeout=30)
+HASTY = Work("index", timeout=0.05)
+FEED = Work("feed", timeout=30)
+VIEWS = Rule(service="views", regions=["us"])
+
+
+class Store(OrderedInstrumentor):
+    """Stands in for the instrumentor of a datastore."""
+
+    def hooks(self):
+        return []
+
+
+@pytest.fixture
+def store(rendezvous_server):
+    clients = rendezvous_server.client("us"), rendezvous_server.async_client("us")
+    return Store([VIEWS], client=clients[0], async_client=clients[1])
+
+
+@pytest.fixture
+def client(store, rendezvous_server):
+    return rendezvous_server.client("us")
+
+
+def send(*kinds):
+    """Returns the context of a message that has jobs of these kinds."""
+    if not kinds:
+        return current_context().encode()
+    with kinds[0].expected():
+        return send(*kinds[1:])
+
+
+def perform(message, kind=INDEX, job=lambda: None):
+    with use_context(RendezvousContext.decode(message)):
+        kind.performed()(job)()
+
+
+def test_a_request_waits_for_each_of_its_jobs(client, rendezvous_server):
+    with client.request():
+        first, second = send(INDEX), send(INDEX)
+        perform(first)
+        perform(first)  # queues deliver twice
+        with pytest.raises(DeadlineExceeded, match="is still open"), HASTY.awaited():
+            pass
+        rendezvous_server.when_blocked(lambda: perform(second))
+        with INDEX.awaited() as is_current:
+            assert (is_current, rendezvous_server.open_branches()) == (True, [])
+
+
+def test_one_message_can_have_jobs_for_several_workers(client, rendezvous_server):
+    with client.request():
+        message, other = send(INDEX, FEED), send()
+    perform(other)
+    for kind, left in ((INDEX, ["feed"]), (FEED, [])):
+        perform(message, kind)
+        assert [one.partition("-")[0] for one in rendezvous_server.open_branches()] == left
+
+
+def test_a_failed_job_stays_open_and_one_that_was_not_sent_does_not(client, rendezvous_server):
+    with client.request():
+        with pytest.raises(ConnectionError), INDEX.expected():
+            raise ConnectionError
+        with INDEX.awaited() as is_current:
+            assert is_current
+        message = send(INDEX)
+    with pytest.raises(ZeroDivisionError):
+        perform(message, job=lambda: 1 / 0)
+    assert len(rendezvous_server.open_branches()) == 1
+    perform(message, job=INDEX.awaited()(lambda: None))  # it does not wait for itself
+    assert rendezvous_server.open_branches() == []
+
+
+async def test_the_blocks_decorate_coroutine_functions(client, rendezvous_server):
+    @INDEX.performed()
+    async def job():
+        assert len(rendezvous_server.open_branches()) == 1
+        return "result"
+
+    with client.request():
+        async with INDEX.expected():
+            assert await job() == "result"
+        async with INDEX.awaited() as is_current:
+            assert is_current
+
+
+@pytest.fixture
+def site(store):
+    edge = Reception(start_requests=True, cookie=True, cookie_secret="s" * 16)
+    ReceiverInstrumentor([edge]).instrument()
+    site = flask.Flask("posts")
+    site.testing = True
+    site.post("/", endpoint="publish")(lambda: send(INDEX))
+    site.post("/other", endpoint="other")(lambda: send(FEED))
+
+    def look(_, branch_ids):
+        flask.g.looked_for += branch_ids
+        return branch_ids
+
+    @site.get("/<kind>")
+    def search(kind):
+        flask.g.looked_for, replica = [], Source("replica", look)
+        store.before_read([VIEWS], replica)
+        with {"patient": INDEX, "hasty": HASTY}[kind].awaited() as is_current:
+            store.before_read([VIEWS], replica)
+        return [is_current, flask.g.looked_for]
+
+    return site
+
+
+@pytest.mark.parametrize("has_cookies", [True, False])
+def test_the_next_page_waits_for_the_job_and_for_its_writes(
+    has_cookies, site, store, rendezvous_server
+):
+    def project():
+        write = store.begin_write([VIEWS], "primary")
+        write.committed()
+        written.extend(current_session().markers)
+
+    caller, written = site.test_client(use_cookies=has_cookies), []
+    answer = caller.post("/")
+    headers = {} if has_cookies else {"rendezvous-token": answer.headers["rendezvous-token"]}
+    assert site.test_client().get("/patient").json == [True, []]
+    rendezvous_server.open_branches()  # it is registered
+    rendezvous_server.when_blocked(lambda: perform(answer.text, job=project))
+    assert caller.get("/patient", headers=headers).json == [True, written]
+    assert len(written) == 1
+
+
+def test_a_page_does_not_wait_for_other_work_nor_take_its_name_for_a_mistake(site):
+    browser, before = site.test_client(), unknown_names().get("index")
+    browser.post("/other")
+    assert browser.get("/patient").json == [True, []]
+    assert unknown_names().get("index") == before
+
+
+@pytest.mark.parametrize("fault", ["late", "old", "down"])
+def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_server, monkeypatch):
+    browser = site.test_client()
+    browser.post("/")
+    rendezvous_server.open_branches()
+    if fault == "old":
+        monkeypatch.setattr(work, "RECENT_S", -time.time() / 100)
+    for _ in range(2 * (fault == "down")):
+        rendezvous_server.fail_next(Unavailable("down"), "describe_request")
+    before = Counter(reads_without_evidence())
+    assert browser.get("/hasty" if fault == "late" else "/patient").json == [False, []]
+    assert set(Counter(reads_without_evidence()) - before) == {"cookie"}
+
+
+def test_outside_of_a_request_the_blocks_do_nothing(client, rendezvous_server):
+    with INDEX.expected(), INDEX.performed(), INDEX.awaited() as is_current:
+        assert (is_current, rendezvous_server.calls) == (True, [])
+
+
+def test_mistakes_are_named(monkeypatch):
+    for name in ("", "a,b", "ü", "x" * 37, None):
+        with pytest.raises(InvalidArgument, match="name"):
+            Work(name)
+    with pytest.raises(TypeError, match="generator"):
+        INDEX.performed()(lambda: (yield))
+    monkeypatch.setenv("RENDEZVOUS_STANDALONE", "true")
+    with pytest.raises(InvalidArgument, match="needs a cluster"):
+        Work("index")
