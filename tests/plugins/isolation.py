@@ -24,6 +24,18 @@ from rendezvous_raft.instrument import imports
 from rendezvous_raft.instrument.instrumentor import Patcher
 
 
+class _LogStream:
+    """Keeps the log of a node in this process out of the output of a command beside it."""
+
+    def __getattr__(self, name: str) -> object:
+        is_of_command = type(sys.stdout).__module__ == "click.testing"
+        return getattr(sys.__stdout__ if is_of_command else sys.stdout, name)
+
+
+def pytest_configure() -> None:
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(_LogStream()))
+
+
 @pytest.fixture(autouse=True)
 def _the_test_leaves_nothing() -> Iterator[None]:
     with restored():
