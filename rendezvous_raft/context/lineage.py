@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import repeat
 from urllib.parse import quote, unquote
 
 from rendezvous_raft.limits import ID_ALPHABET, ID_BYTES_MAX
@@ -78,9 +79,9 @@ class Lineage:
         try:
             return cls(
                 _markers(fields["m"]),
-                _ids(fields.get("u", ""), ANY_SERVICE, CUT_OFF, UNREPORTED),
-                _markers(fields.get("e", "")),
-                _ids(fields.get("x", "")),
+                _ids(fields["u"], ANY_SERVICE, CUT_OFF, UNREPORTED) if "u" in fields else (),
+                _markers(fields["e"]) if "e" in fields else (),
+                _ids(fields["x"]) if "x" in fields else (),
             )
         except ValueError:
             return cls(unnamed=(ANY_SERVICE,))
@@ -118,14 +119,18 @@ def _quoted(origin: str) -> str:
     return quote(origin, safe="/:@")
 
 
+@lru_cache(maxsize=256)
+def _unquoted(origin: str) -> str:
+    return unquote(origin, errors="strict")
+
+
 def _markers(text: str) -> tuple[Marker, ...]:
     markers: list[Marker] = []
     for group in text.split(",") if text else ():
         origin, *branch_ids = group.split("!")
         if not (branch_ids and all(map(_is_id, branch_ids))):
             raise ValueError("not a list of markers")
-        origin = unquote(origin, errors="strict")
-        markers += [(one, origin) for one in branch_ids]
+        markers += zip(branch_ids, repeat(_unquoted(origin)))
     return tuple(markers)
 
 

@@ -547,7 +547,8 @@ class Session:
                 progress.unnamed[ANY_SERVICE] = None
         else:
             progress.markers.update(lineage.markers)
-            progress.unnamed.update(dict.fromkeys(lineage.unnamed))
+            if lineage.unnamed:
+                progress.unnamed.update(dict.fromkeys(lineage.unnamed))
             if lineage.replaced:
                 self.drop_markers(lineage.replaced)
                 self.note_replaced(one for one in lineage.replaced if one not in progress.replaced)

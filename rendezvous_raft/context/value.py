@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from urllib.parse import quote, unquote
 
 from rendezvous_raft.context.lineage import ANY_SERVICE, Lineage
@@ -41,6 +42,7 @@ _BAGGAGE_MEMBER = "rendezvous"
 _FORMAT_VERSION = "1"
 _SAFE_CHARACTERS = "/:@"  # allowed in ids, and never quoted, like letters, digits and `_.-~`
 _ID = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}")
+_is_id = _ID.fullmatch
 _IDENTITY = re.compile(CLUSTER_IDENTITY_PATTERN)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -84,11 +86,12 @@ class RendezvousContext(_Snapshot):
 
     def __post_init__(self) -> None:
         check_request(self.request_id, self.zone)
-        for branch_id in self.unacknowledged:
+        for branch_id in filterfalse(_is_id, self.unacknowledged):
             _check_id("unacknowledged", branch_id)
         if not 0 <= self.min_revision <= REVISION_MAX:
             raise InvalidArgument.for_field("min_revision", f"must be 0 to {REVISION_MAX}")
-        check_cluster_identity(self.cluster_identity)
+        if self.cluster_identity:
+            check_cluster_identity(self.cluster_identity)
 
     def encode(self) -> str:
         """Returns the text form: ASCII, at most 2,048 characters.
@@ -100,8 +103,12 @@ class RendezvousContext(_Snapshot):
                 very long ids. Leaving one out could hide a write from its reader. Wait until some
                 of the registrations have finished, and retry those that failed.
         """
-        session = getattr(self, "_session", None)
-        text = RendezvousContext._encode(self if session is None else session.shorten(self))
+        try:
+            text = self._encode()
+        except LimitExceeded:
+            if (session := getattr(self, "_session", None)) is None:
+                raise
+            text = RendezvousContext._encode(session.shorten(self))
         return text + self.lineage.encode(CONTEXT_BYTES_MAX - len(text)) if self.lineage else text
 
     @property
@@ -116,7 +123,7 @@ class RendezvousContext(_Snapshot):
     def _encode(self) -> str:
         if len(self.unacknowledged) > CONTEXT_BRANCHES_MAX:
             raise too_much("context_branches_max", len(self.unacknowledged), CONTEXT_BRANCHES_MAX)
-        fields = [_FORMAT_VERSION, f"r={_quoted(self.request_id)}"]
+        fields = [_FORMAT_VERSION, f"r={self.request_id}"]  # ids need no quoting
         if self.zone is not None:
             fields.append(f"z={_quoted(self.zone)}")
         if self.min_revision:
@@ -124,7 +131,7 @@ class RendezvousContext(_Snapshot):
         if self.cluster_identity:
             fields.append(f"c={self.cluster_identity}")
         if self.unacknowledged:
-            fields.append("q=" + ",".join(map(_quoted, self.unacknowledged)))
+            fields.append("q=" + ",".join(self.unacknowledged))
         text = ";".join(fields)
         if len(text) > CONTEXT_BYTES_MAX:
             raise too_much("context_bytes_max", len(text), CONTEXT_BYTES_MAX)
@@ -233,7 +240,7 @@ def has_writes(context: RendezvousContext) -> bool:
 
 def _parse(text: object) -> tuple[RendezvousContext | None, str]:
     """Returns the context and an empty string, or None and the reason why the text is ignored."""
-    if isinstance(text, bytes | bytearray | str):
+    if isinstance(text, (str, bytes, bytearray)):
         if len(text) > CONTEXT_BYTES_MAX:
             return None, "too_long"
         try:
@@ -256,16 +263,17 @@ def _parse_text(text: str) -> tuple[RendezvousContext | None, str]:
             return None, "malformed"
         values[name] = value
     revision = values.get("v", "0")
-    quoted_ids = [part for part in values.get("q", "").split(",") if part]
+    quoted_ids = tuple(filter(None, values.get("q", "").split(",")))
     if not (revision.isascii() and revision.isdigit()) or len(quoted_ids) > CONTEXT_BRANCHES_MAX:
         return None, "malformed"
+    request_id, is_quoted = values.get("r", ""), "%" in text
     context = RendezvousContext(
-        request_id=_unquoted(values.get("r", "")),
-        zone=_unquoted(values["z"]) if "z" in values else None,
-        min_revision=int(revision),
-        unacknowledged=tuple(map(_unquoted, quoted_ids)),
-        cluster_identity=values.get("c", ""),
-        lineage=Lineage.from_fields(values),
+        _unquoted(request_id) if is_quoted else request_id,
+        _unquoted(values["z"]) if "z" in values else None,
+        int(revision),
+        tuple(map(_unquoted, quoted_ids)) if is_quoted else quoted_ids,
+        values.get("c", ""),
+        Lineage.from_fields(values),
     )
     return context, ""
 
@@ -305,7 +313,8 @@ def check_cluster_identity(identity: str) -> str:
 
 def check_request(request_id: str, zone: str | None) -> None:
     """Raises `InvalidArgument` if a context cannot have this request id or this zone."""
-    _check_id("request_id", request_id)
+    if not _is_id(request_id):
+        _check_id("request_id", request_id)
     if zone is not None:
         _check_zone(zone)
 

@@ -12,7 +12,7 @@ from typing import Any, Self
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported, Rule
 from rendezvous_raft.instrument.unmatched import Unmatched
-from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked
+from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Snapshot, Source, StaleSnapshot
 from rendezvous_raft.tracking.writes import Write
@@ -74,6 +74,8 @@ class OrderedInstrumentor(Instrumentor):
         self._served: dict[str, list[Rule]] = {}
         """The rules of each server."""
         self._served_by = self.rules
+        self._whole: dict[str, list[Rule]] = {}
+        """The same for servers whose rules do not depend on the names of the data."""
         self._unmatched_servers = Unmatched(self.rules, "servers")
 
     def instrument(self) -> Self:
@@ -94,11 +96,16 @@ class OrderedInstrumentor(Instrumentor):
 
     def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]:
         """Returns the rules for data with these names on a server. None: it may be any data."""
+        if server in self._whole and self._served_by is self.rules and not tracks_any():
+            return self._whole[server].copy()
         self._unmatched_servers.note([server, server.rpartition("/")[0]])
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
-            self._served, self._served_by = {}, self.rules
+            self._served, self._whole, self._served_by = {}, {}, self.rules
         if (served := self._served.get(server)) is None:
             served = self._served[server] = [one for one in self.rules if one.serves(server)]
+        is_watching = self._unmatched.is_watching or self._unmatched_servers.is_watching
+        if not is_watching and all(one.is_whole for one in served):
+            self._whole[server] = served
         named = None if names is None else self.matching(names)
         return [
             rule

@@ -1,8 +1,8 @@
 """Instruments redis-py, synchronous and asyncio.
 
 The hooks run where redis-py has chosen the connection for a command or a pipeline. The markers
-follow the unchanged commands on this connection, usually in the same round trip. In a Redis
-Cluster, writes are refused.
+follow the unchanged commands on this connection, and a look precedes a read, both usually in the
+same round trip. In a Redis Cluster, writes are refused.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import redis.client
 import redis.cluster
 from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, ReadOnlyError
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import redis_markers
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
@@ -42,7 +42,14 @@ from rendezvous_raft.instrument.redis_commands import (
     text,
     words_of,
 )
-from rendezvous_raft.instrument.redis_connection import Guest, Mode, Trailer, follow
+from rendezvous_raft.instrument.redis_connection import (
+    FRESH,
+    Forerunner,
+    Guest,
+    Mode,
+    Trailer,
+    follow,
+)
 from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
 from rendezvous_raft.markers import (
     COUNTED as COUNTED_LOCATOR,
@@ -61,8 +68,12 @@ ROLE_S = 60.0
 """How long a writer remembers the role of a server."""
 KEYS_SEARCHED_MAX = 10_000
 """How many keys DBSIZE and RANDOMKEY may search to leave out the markers."""
+GLIMPSED_MAX = 8
+"""With more markers, a look does not share the round trip of its read."""
 _CHECKPOINT = "rendezvous_checkpoint"
 """The option with which `checkpoint` passes a list for its rules through redis-py."""
+_CHECKPOINTING = Effects(writes_any=True, is_repeatable=False)
+_UNPROVEN = object()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +86,7 @@ class RedisRule(Rule):
     """The database for the markers, which the monitors watch. None: that of the client."""
     marker_ttl: float = MARKER_TTL_S
     """Seconds for which a counter outlasts its last write, if no horizon replaces it before."""
+    _place: Place = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         Rule.__post_init__(self)
@@ -85,6 +97,7 @@ class RedisRule(Rule):
         if database is not None and (type(database) is not int or database < 0):
             raise InvalidArgument.for_field("marker_database", "must be the number of a database")
         check_marker_ttl(self.marker_ttl)
+        object.__setattr__(self, "_place", Place(prefix, database, int(self.marker_ttl)))
 
 
 @dataclass(slots=True)
@@ -178,19 +191,25 @@ class RedisInstrumentor(OrderedInstrumentor):
 
     def _begin(self, call: _Call) -> Any:
         before, after = follow(call.connection, call.commands)
-        if current_session() is None or is_suppressed():
+        if (session := current_session()) is None or is_suppressed():
             return call.send(call.connection)
-        steps = self._execute(call, Guest(call.connection, before), after)
+        steps = self._execute(call, session, Guest(call.connection, before), after)
         return steps if call.is_async else run_now(steps)
 
-    async def _execute(self, call: _Call, guest: Guest, after: Mode) -> Any:
-        effects = effects_of(call.commands) if call.checkpoint is None else Effects(writes_any=True)
+    async def _execute(self, call: _Call, session: Session, guest: Guest, after: Mode) -> Any:
+        effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
         read, written = self._rules_for(guest.server, effects)
-        role = await self._role(guest, ROLE_S) if written else None
-        origin = await self._prepare_write(guest, written, effects, role) if role else ""
+        role, origin = None, ""
+        if written:
+            role = await self._role(guest, ROLE_S)
+            origin = await self._prepare_write(guest, written, effects, role)
+        elif len(read) == 1 and effects.is_repeatable and not self.reader.is_idle(session):
+            result = await self._read_at_once(call, session, guest, read[0])
+            if result is not _UNPROVEN:
+                return result
         if effects.reads_any:
             read = await self._rules_for_any_key(guest, effects, read)
-        if read:
+        if read and not self.reader.is_idle(session):
             await self.reader.wait(read, self._source(guest), is_async=call.is_async)
         if guest.loss and (guest.mode.has_selected or getattr(call.store, "watching", False)):
             raise guest.loss  # a new connection would silently lack the SELECT or the WATCH
@@ -208,6 +227,37 @@ class RedisInstrumentor(OrderedInstrumentor):
                 result = await _without_markers(call, guest, result, prefixes)
         return result
 
+    async def _read_at_once(self, call: _Call, session: Session, guest: Guest, rule: Rule) -> Any:
+        """Sends a read right behind the look for its counters. Returns its result, or `_UNPROVEN`.
+
+        The server executes both in order. So if it has the markers, the read has seen their writes.
+        """
+        witness, changes = self._peer(guest).witness, session.changes
+        markers = self.reader.sufficient_markers(session, rule)
+        if not markers or len(markers) > GLIMPSED_MAX or witness.is_settled(session, rule.service):
+            return _UNPROVEN
+        # A discarded read may end the connection, and with it a SELECT or a WATCH.
+        has_state = guest.mode is not FRESH or getattr(call.store, "watching", False)
+        if call.is_batch or has_state or not Trailer.fits(call.connection):
+            return _UNPROVEN
+        place = Place.of(rule)
+        needed = [counters.counter_of(one, place.prefix) for one in markers]
+        looks = [guest.addressed(("GET", key), place.database) for key, _ in needed]
+        look = Forerunner(call.connection, guest, looks, is_async=call.is_async)
+        try:
+            result = await resolved(call.send(look))
+        except Exception as error:
+            if look.answers is None or counters.reach(needed, look.answers):
+                raise
+            # Old data can cause an error too: it may have another type, or not be text.
+            if not isinstance(error, redis.ResponseError):
+                await guest.close()
+            return _UNPROVEN
+        if not counters.reach(needed, look.answers or ()):
+            return _UNPROVEN
+        witness.settle(session, rule.service, markers, changes)
+        return result
+
     async def _prepare_write(
         self, guest: Guest, written: list[Rule], effects: Effects, role: Role
     ) -> str:
@@ -215,11 +265,12 @@ class RedisInstrumentor(OrderedInstrumentor):
         if role.is_replica:
             return ""
         witness = self._peer(guest).witness
-        origin = await History.of(witness.identity).origin(guest, Place.of(written[0]), role)
+        history, place = History.of(witness.identity), Place.of(written[0])
+        origin = history.recent_origin(place) or await history.origin(guest, place, role)
         # A flush deletes the earlier markers, so its own has to replace all of them.
         session, at_least = current_session(), 1 if effects.flushes else UNREPLACED_MAX
         assert session is not None  # noqa: S101 - hooks run only within a request
-        for rule in written:
+        for rule in written if session.earlier or not session.is_blank else ():
             look = partial(redis_markers.look, guest)
             await look_back(session, rule, origin, witness, look, at_least=at_least)
         return origin
@@ -236,8 +287,8 @@ class RedisInstrumentor(OrderedInstrumentor):
 
         def begin() -> _Marking:
             history = History.of(peer.witness.identity)
-            counter = history.take()
-            ulid = counter.advance(history.clock.now_ms())
+            counter = history.take(now_ms := history.clock.now_ms())
+            ulid = counter.advance(now_ms)
             write = self.begin_write(
                 written,
                 guest.address,
@@ -394,6 +445,8 @@ class _Marking:
             self.write.rolled_back()
         if self.trailer.is_sent:
             await self._end(error, partial(self._receive, self._guest))
+        else:
+            self._history.give_back(self._counter)
 
     async def end_afterwards(self, error: BaseException | None) -> None:
         """Writes the markers after the answer to the call."""

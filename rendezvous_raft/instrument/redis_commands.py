@@ -83,6 +83,7 @@ _STORING = frozenset({"GEORADIUS", "GEORADIUSBYMEMBER", "SORT"})
 """They write only with the option STORE."""
 _OURS = re.compile(r"stream:.+|.+-[0-9A-Z]{26}|counter:[0-9A-Z]{14}|note:(horizon|origin|counters)")
 _ANY_KEY = frozenset(_READING_ANY_KEY.split())
+_REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 
 
@@ -102,6 +103,8 @@ class Effects:
     """It may remove the markers of earlier writes."""
     is_plain: bool = True
     """All commands are known, and none blocks."""
+    is_repeatable: bool = True
+    """All commands only read keys that they name, and neither block nor change the connection."""
 
 
 def effects_of(commands: Iterable[Command]) -> Effects:
@@ -109,7 +112,8 @@ def effects_of(commands: Iterable[Command]) -> Effects:
     effects = Effects()
     for command in commands:
         words = words_of(command)
-        if (name := words[0]) in NEUTRAL:
+        effects.is_repeatable &= (name := words[0]) in _REPEATABLE
+        if name in NEUTRAL:
             continue
         is_write = name in WRITES or name in BLOCKING
         if not is_write and name not in READS:
@@ -145,6 +149,13 @@ def words_of(command: Command) -> list[Any]:
         return list(command)  # the usual case: redis-py has spelled the name
     name, *rest = (text(command[0]).split() if command else ()) or [""]
     return [name.upper(), *rest, *command[1:]]
+
+
+def name_of(command: Command) -> str:
+    """Returns the first of `words_of`."""
+    if command and type(name := command[0]) is str and name in _KNOWN:
+        return name
+    return str(words_of(command[:1])[0])
 
 
 def text(word: object) -> str:

@@ -8,14 +8,18 @@ from __future__ import annotations
 from asyncio import StreamWriter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import redis
 
-from rendezvous_raft.instrument.redis_commands import Command, text, words_of
-from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.instrument.redis_commands import Command, name_of, text, words_of
+from rendezvous_raft.tracking.flavors import resolved, run_now
 
+BUFFERED_BYTES_MAX = 16_384
+_OK = b"+OK\r\n"
+_PLAIN_SEND = "AbstractConnection.send_packed_command"
 _IN_DATABASE = "redis.call('SELECT', ARGV[1]) return redis.call(unpack(ARGV, 2))"
 """The SELECT of a script ends with the script, so the connection keeps its database."""
 _OCCUPYING = frozenset(
@@ -38,20 +42,19 @@ class Mode:
     """The server would queue a command of ours, or not answer it."""
 
 
-_FRESH = Mode()
+FRESH = Mode()
 _modes: WeakKeyDictionary[Any, tuple[object, Mode]] = WeakKeyDictionary()
 """The mode of each connection, and the socket to which it applies. None: the next socket."""
 
 
 def follow(connection: Any, commands: Iterable[Command]) -> tuple[Mode, Mode]:
     """Notes commands that are about to be sent. Returns the mode before them and after them."""
-    socket, before = _modes.get(connection, (None, _FRESH)) if _modes else (None, _FRESH)
+    socket, before = _modes.get(connection, (None, FRESH)) if _modes else (None, FRESH)
     if socket is not None and socket is not _socket(connection):
-        before = _FRESH
+        before = FRESH
     after = before
     for command in commands:
-        name = words_of(command[:1])[0]
-        if name not in _MODAL:
+        if (name := name_of(command)) not in _MODAL:
             continue
         is_occupied = after.is_occupied
         if name == "CLIENT":
@@ -60,7 +63,7 @@ def follow(connection: Any, commands: Iterable[Command]) -> tuple[Mode, Mode]:
         elif name != "SELECT":
             is_occupied = name in _OCCUPYING
         after = Mode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
-    if after is not _FRESH:
+    if after is not FRESH:
         _modes[connection] = _socket(connection), after
     return before, after
 
@@ -68,7 +71,7 @@ def follow(connection: Any, commands: Iterable[Command]) -> tuple[Mode, Mode]:
 class Guest:
     """Our use of a connection."""
 
-    def __init__(self, connection: Any, mode: Mode = _FRESH) -> None:
+    def __init__(self, connection: Any, mode: Mode = FRESH) -> None:
         self._connection = plain = _without_cache(connection)
         self.mode = mode
         self.database = int(getattr(plain, "db", 0) or 0)
@@ -83,7 +86,8 @@ class Guest:
     @property
     def socket(self) -> object:
         """Stands for the connection until it is lost."""
-        return _socket(self._connection)
+        plain = self._connection
+        return getattr(plain, "_sock", None) or getattr(plain, "_writer", None)
 
     @property
     def is_connected(self) -> bool:
@@ -110,16 +114,18 @@ class Guest:
         if self.mode.is_occupied:
             raise Occupied("the connection is within MULTI, or gets no answers")
         try:
-            if (writer := _idle_writer(self._connection)) is not None:
-                writer.write(_pack(commands))
-            else:
-                await resolved(self._connection.send_packed_command([_pack(commands)]))
+            await resolved(_send(self._connection, [_pack(commands)]))
         except Exception as error:
             self.loss = error
             raise
 
     async def receive(self, count: int) -> list[Any]:
         """Returns the next answers. That of a refused command is its error."""
+        stream: Any = getattr(self._connection, "_reader", None)
+        if count == 1 and getattr(stream, "_buffer", None) == _OK:
+            # The usual answer to a marker has arrived with that of its write. It needs no timeout.
+            await stream.readline()
+            return [b"OK"]
         answers: list[Any] = []
         for _ in range(count):
             try:
@@ -146,6 +152,7 @@ class Trailer:
         self._connection = connection
         self._packed = _pack(commands)
         self.is_sent = False
+        self.read_response = connection.read_response
 
     @staticmethod
     def fits(connection: Any) -> bool:
@@ -162,7 +169,37 @@ class Trailer:
         """See `redis.Connection`."""
         *first, last = pieces
         self.is_sent = True
-        return self._connection.send_packed_command([*first, bytes(last) + self._packed], **options)
+        return _send(self._connection, [*first, bytes(last) + self._packed], **options)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+
+class Forerunner:
+    """Stands in for a connection, and sends our commands right before one of the application.
+
+    It needs a connection that `Trailer.fits`.
+    """
+
+    def __init__(
+        self, connection: Any, guest: Guest, commands: Sequence[Command], *, is_async: bool
+    ) -> None:
+        self._connection, self._guest, self._commands = connection, guest, commands
+        self._is_async = is_async
+        self.answers: list[Any] | None = None
+        """See `Guest.receive`. None: they have not arrived."""
+        self.read_response = connection.read_response
+
+    def send_command(self, *words: Any, **options: Any) -> Any:
+        """See `redis.Connection`. It also receives our answers."""
+        first, *rest = self._connection.pack_command(*words)
+        pieces = [_pack(self._commands) + first, *rest]
+        steps = self._exchange(pieces, options.get("check_health", True))
+        return steps if self._is_async else run_now(steps)
+
+    async def _exchange(self, pieces: list[bytes], check_health: object) -> None:
+        await resolved(_send(self._connection, pieces, check_health=check_health))
+        self.answers = await self._guest.receive(len(self._commands))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
@@ -170,25 +207,38 @@ class Trailer:
 
 def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
-    pieces = []
+    packed = b""
     for command in commands:
-        pieces.append(b"*%d\r\n" % len(command))
-        for word in command:
-            encoded = str(word).encode()
-            pieces.append(b"$%d\r\n%b\r\n" % (len(encoded), encoded))
-    return b"".join(pieces)
+        packed += b"*%d\r\n%b" % (len(command), b"".join(map(_pack_word, command)))
+    return packed
 
 
-def _idle_writer(connection: Any) -> StreamWriter | None:
-    """Returns the stream of an asyncio connection that needs no reconnect and no health check.
+@lru_cache(maxsize=1_024, typed=True)
+def _pack_word(word: object) -> bytes:
+    encoded = str(word).encode()
+    return b"$%d\r\n%b\r\n" % (len(encoded), encoded)
 
-    redis-py gives each send its own timeout, which costs a task. Our commands are small enough to
-    be buffered, and the timeout for their answer covers a send that is stuck.
+
+def _send(connection: Any, pieces: list[bytes], **options: Any) -> Any:
+    """Does what `send_packed_command` of the connection does.
+
+    For asyncio, redis-py gives each send its own timeout, which costs a task. A small packet only
+    goes into the buffer of the stream, and the timeout for its answer covers a send that is stuck.
     """
     writer = getattr(connection, "_writer", None)
-    if not isinstance(writer, StreamWriter) or connection.health_check_interval:
-        return None
-    return None if writer.is_closing() else writer
+    if (
+        isinstance(writer, StreamWriter)
+        and len(pieces) == 1
+        and len(pieces[0]) <= BUFFERED_BYTES_MAX
+        and not (connection.health_check_interval or writer.is_closing())
+        and getattr(connection.send_packed_command, "__qualname__", "") == _PLAIN_SEND
+    ):
+        return _write(writer, pieces[0])
+    return connection.send_packed_command(pieces, **options)
+
+
+async def _write(writer: StreamWriter, packet: bytes) -> None:
+    writer.write(packet)
 
 
 def _without_cache(connection: Any) -> Any:

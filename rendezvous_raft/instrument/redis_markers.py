@@ -45,11 +45,10 @@ class Place(NamedTuple):
     @classmethod
     def of(cls, rule: Any) -> Place:
         """Returns the place of a `RedisRule`, or the default for another rule."""
-        return cls(
-            getattr(rule, "prefix", MARKER_PREFIX),
-            getattr(rule, "marker_database", None),
-            int(getattr(rule, "marker_ttl", MARKER_TTL_S)),
-        )
+        return getattr(rule, "_place", _DEFAULT_PLACE)
+
+
+_DEFAULT_PLACE = Place(MARKER_PREFIX, None, int(MARKER_TTL_S))
 
 
 class Role(NamedTuple):
@@ -111,9 +110,8 @@ class History:
             _histories.clear()
         return _histories.get(identity) or _histories.setdefault(identity, cls())
 
-    def take(self) -> Counter:
-        """Returns a counter that no write uses."""
-        now_ms = self.clock.now_ms()
+    def take(self, now_ms: int) -> Counter:
+        """Returns a counter that no write uses. The time is that of `clock`."""
         try:
             while not 0 <= now_ms - (counter := self._idle.pop()).began_ms < COUNTER_MS:
                 pass
@@ -122,12 +120,17 @@ class History:
         return counter
 
     def give_back(self, counter: Counter) -> None:
-        """Frees a counter whose new value the server has acknowledged. No other one is reused."""
+        """Frees a counter whose new value was acknowledged or never sent. No other is reused."""
         self._idle.append(counter)
 
     def forget_notes(self) -> None:
         """Notes that the server has deleted all keys."""
         self._notes = {}
+
+    def recent_origin(self, place: Place) -> str:
+        """Returns the result of `origin` if that would send no command, or else an empty text."""
+        origin, due_s = self._notes.get(place, ("", 0.0))
+        return origin if time.monotonic() < due_s else ""
 
     async def origin(self, guest: Guest, place: Place, role: Role) -> str:
         """Returns what a context says of a write. Once a minute, this also tidies the server."""
@@ -171,7 +174,7 @@ class History:
         )
         if isinstance(raised, Exception) or isinstance(names, Exception) or not names:
             return notes[0], True
-        keys = [place.prefix + counters.COUNTER + text(one) for one in names]
+        keys = [counters.key_of(text(one), place.prefix) for one in names]
         answers = await _ask(guest, place, [("DEL", *keys), ("ZREM", registry, *map(text, names))])
         has_failed = any(isinstance(one, Exception) for one in answers)
         return notes[0], has_failed or len(names) < horizon.DELETED_AT_ONCE_MAX

@@ -40,6 +40,11 @@ class Unmatched:
         self._due_s = 0.0
         _all.add(self)
 
+    @property
+    def is_watching(self) -> bool:
+        """Whether a pattern has neither matched nor been reported."""
+        return bool(self._idle)
+
     def note(self, names: Sequence[str]) -> None:
         """Takes the names that a call uses."""
         if not self._idle or not names:

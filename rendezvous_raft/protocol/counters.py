@@ -36,7 +36,22 @@ REGISTRY = NOTE + "counters"
 def counter_of(branch_id: str, prefix: str) -> tuple[str, str]:
     """Returns the key of the counter that would prove a branch, and the value that it needs."""
     ulid = horizon.split(branch_id)[1]
-    return prefix + COUNTER + ulid[VALUE_LENGTH:], ulid[:VALUE_LENGTH]
+    return key_of(ulid[VALUE_LENGTH:], prefix), ulid[:VALUE_LENGTH]
+
+
+def key_of(name: str, prefix: str) -> str:
+    """Returns the key of the counter with this name."""
+    return prefix + COUNTER + name
+
+
+def reach(needed: Sequence[tuple[str, str]], values: Sequence[object]) -> bool:
+    """Returns whether counters with these values prove each result of `counter_of`."""
+    if len(values) != len(needed):
+        return False
+    for (_, least), value in zip(needed, values, strict=True):
+        if not (least and isinstance(value, bytes) and value >= least.encode()):
+            return False
+    return True
 
 
 def keys_to_read(branch_ids: Sequence[str], prefix: str) -> list[str]:

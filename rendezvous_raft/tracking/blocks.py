@@ -66,6 +66,11 @@ def tracking(service: str) -> Generator[None]:
         own.clear()
 
 
+def tracks_any() -> bool:
+    """Returns False if no `track` block is around the caller."""
+    return bool(_tracked.get())
+
+
 def is_tracked(service: str) -> bool:
     """Returns whether a `track` block around the caller tracks the writes of a service."""
     blocks = _tracked.get()

@@ -21,6 +21,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
 from rendezvous_raft.client import evidence
+from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
@@ -165,6 +166,22 @@ class Reader:
         if decides and source and source.snapshot and not source.snapshot.is_taken:
             source.snapshot.taken_s = time.monotonic()
         return False
+
+    def sufficient_markers(self, session: Session, rule: Rule) -> list[str] | None:
+        """Returns markers that are evidence for a read, if a look on its connection finds them all.
+
+        A driver may send that look together with a read that it can repeat. If the look finds less,
+        it discards the result, and calls `wait`. None: call `wait` at once.
+        """
+        if session.reads is not None or self.observes or not rule.trust_connection:
+            return None  # after one wait, the request probably has to wait again
+        prefix, earlier = branch_prefix(rule.service), session.earlier
+        markers: list[str] = []
+        for one in (session, *earlier.sessions) if earlier else (session,):
+            if one.unnamed or not (self.is_standalone or one.is_private):
+                return None
+            markers += [branch_id for branch_id in one.markers if branch_id.startswith(prefix)]
+        return markers
 
     async def has_markers(self, rule: Rule, source: Source, markers: Mapping[str, str]) -> bool:
         """Returns whether a primary has one of these markers, and so the data of the replica.

@@ -96,6 +96,12 @@ class Witness:
         """Returns whether a read needs nothing that an earlier one has not shown."""
         return self._request is session.identity and self.settled.get(service) == session.changes
 
+    def settle(self, session: Session, service: str, found: Iterable[str], changes: int) -> None:
+        """Notes markers that are all the evidence for a request at these `Session.changes`."""
+        self.serve(session)
+        self.found.update(found)
+        self.settled[service] = changes
+
     def serve(self, session: Session) -> None:
         """Forgets what the server has shown to another request."""
         if self._request is not session.identity:

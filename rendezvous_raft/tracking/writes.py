@@ -138,13 +138,11 @@ class Write:
     def add(self, rules: Iterable[Rule]) -> None:
         """Begins a branch for each rule that has none yet."""
         for rule in rules:
-            if any(rule is known for known, _ in self.markers):
+            if self.markers and any(rule is known for known, _ in self.markers):
                 continue
-            self._replaces += [
-                (session, branch_id, rule)
-                for session, branch_id, origin in _earlier(self.session, rule)
-                if self._is_here(branch_id, origin)
-            ]
+            for session, branch_id, origin in _earlier(self.session, rule):
+                if self._is_here(branch_id, origin):
+                    self._replaces.append((session, branch_id, rule))
             branch_id = branch_prefix(rule.service) + self._ulid()
             self.markers.append((rule, branch_id))
             ledger.begin(self, branch_id)
@@ -300,7 +298,10 @@ async def look_back(
 
 def _earlier(session: Session, rule: Rule) -> list[tuple[Session, str, str]]:
     """Returns the markers of a service in a request and in its cookie, each with its origin."""
-    prefix, earlier = branch_prefix(rule.service), session.earlier
+    earlier = session.earlier
+    if earlier is None and not session.markers:
+        return []
+    prefix = branch_prefix(rule.service)
     cookie = earlier.sessions if earlier and earlier.patience_s is not None else ()
     return [
         (owner, branch_id, origin)

@@ -28,7 +28,7 @@ from rendezvous_raft import (
     use_context,
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.devcluster.stores.redis import RedisServer
 from rendezvous_raft.instrument import (
@@ -39,6 +39,7 @@ from rendezvous_raft.instrument import (
     redis_markers,
     suppress,
 )
+from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.tracking.flavors import resolved
@@ -221,9 +222,13 @@ def test_calls_have_the_same_results_and_effects(
     compare()
 
 
-@pytest.mark.parametrize("patterns", [["*"], ["a", "b", "c?"]], ids=["whole", "patterns"])
+@pytest.mark.parametrize(
+    ("patterns", "is_private"),
+    [(["*"], True), (["a", "b", "c?"], False)],
+    ids=["whole, private", "patterns, shared"],
+)
 def test_no_read_of_a_paused_replica_is_stale(
-    servers, connect, instrument, rendezvous_server, patterns
+    servers, connect, instrument, rendezvous_server, patterns, is_private
 ):
     client, primary, replica = instrument(patterns=patterns), connect(), connect(1)
     refused = []
@@ -233,7 +238,7 @@ def test_no_read_of_a_paused_replica_is_stale(
     def check(writes, reads):
         servers.primary.flushall()
         servers.pause()
-        with client.request():
+        with use_session(new_request()) if is_private else client.request():
             servers.finish(play(primary, writes))
             expected = servers.finish(play(primary, reads))
             try:
@@ -245,6 +250,33 @@ def test_no_read_of_a_paused_replica_is_stale(
 
     check()
     assert refused
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_look_shares_the_packet_of_its_read_and_a_late_result_is_discarded(
+    servers, connect, protocol
+):
+    RedisInstrumentor([SHOP], standalone=True).instrument()
+    primary, replica = connect(), connect(1, protocol=protocol, decode_responses=True)
+    servers.primary.set("undecodable", b"\xff")
+    servers.primary.rpush("list", "old")
+    servers.primary.set("plain", "old")
+    servers.pause()
+    keys = ["undecodable", "list", "plain"]
+    with use_session(new_request()):
+        servers.finish(primary.mset(dict.fromkeys(keys, "new")))
+        context = current_context()
+    for key in keys:
+        with use_context(context), pytest.raises(DeadlineExceeded):
+            servers.finish(replica.get(key))
+    servers.resume()
+    separate_looks = servers.replica.info("commandstats")["cmdstat_mget"]
+    for key in keys:
+        with use_context(context):
+            assert servers.finish(replica.get(key)) == "new"
+    assert servers.replica.info("commandstats")["cmdstat_mget"] == separate_looks
+    with use_context(context), pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+        servers.finish(replica.lrange("list", 0, -1))
 
 
 def test_a_read_needs_all_markers_however_many_there_are(servers, instrument, rendezvous_server):
@@ -363,6 +395,8 @@ def test_markers_do_not_grow_with_writes_or_connections(servers, instrument):
     for _ in range(50):
         with client.request(), redis.Redis(HOST, servers.ports[0]) as own_connection:
             own_connection.incr("a")
+            with pytest.raises(redis.DataError):
+                own_connection.set("a", None)
     assert len(servers.primary.keys(f"rendezvous:{counters.COUNTER}*")) == 1
     assert servers.primary.dbsize() < 10
 
