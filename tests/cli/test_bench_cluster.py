@@ -52,6 +52,7 @@ def test_path(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_path_with_enforced_roles(bench, monkeypatch):
     monkeypatch.setitem(path.WARM_UP, "seconds", 0.1)
     answer = bench("path --tls --rate 50 --duration 0.2s")
@@ -72,6 +73,7 @@ def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_gateway_measures_both_calls_on_both_routes(bench, monkeypatch):
     monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
     answer = bench("gateway --outstanding 8 --duration 0.3s")
@@ -100,6 +102,7 @@ async def test_path_counts_a_stale_read() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_unary_throughput(bench: Bench) -> None:
     answer = bench("throughput --unary --outstanding 4 --open-requests 250 --duration 0.1s")
     assert [row["system"] for row in answer["rows"]] == ["rendezvous", "empty handler"]
@@ -123,6 +126,7 @@ def test_wait(bench: Bench) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_memory(bench: Bench) -> None:
     rows = bench("memory --requests 50")["rows"]
     assert [(row["requests"], row["count"]) for row in rows] == [("open", 50), ("settled", 50)]
@@ -130,6 +134,7 @@ def test_memory(bench: Bench) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_failover(bench: Bench) -> None:
     (row,) = bench("failover --kills 1")["rows"]
     assert len(row["all_ms"]) == 1

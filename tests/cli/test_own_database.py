@@ -123,7 +123,11 @@ async def administer(store, *statements):
     await store.wait_visible("us", post)
 
 
-@pytest.mark.parametrize("store", DRIVERS, indirect=True)
+@pytest.mark.parametrize(
+    "store",
+    [pytest.param(one, marks=[pytest.mark.long] * (one != "postgres")) for one in DRIVERS],
+    indirect=True,
+)
 async def test_from_two_urls_to_a_protected_application(store, monkeypatch):
     primary, replica = urls_of(store)
     await command("init", f"eu={primary}", f"us={replica}", "--apply-schema")

@@ -37,6 +37,7 @@ def scraping(directory, targets):
     return json.dumps({"global": {"scrape_interval": "1s"}, "scrape_configs": [job]})
 
 
+@pytest.mark.long
 async def test_a_shard_comes_and_goes_with_the_load(tmp_path):
     store = StoreSettings(services=("posts",), replication_delay_s=0)
     settings = ClusterSettings(

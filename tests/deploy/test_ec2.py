@@ -196,6 +196,7 @@ def refuse(patch: pytest.MonkeyPatch, errors: dict[str, tuple[str, str]]) -> Non
     patch.setattr(BaseClient, "_make_api_call", refusing)
 
 
+@pytest.mark.long
 def test_a_step_is_repeated_until_aws_has_finished_the_one_before(
     config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,6 +265,7 @@ def stand_in_for_refreshes(groups: Any, monkeypatch: pytest.MonkeyPatch) -> tupl
     return refreshes, outcome
 
 
+@pytest.mark.long
 def test_gateways_follow_the_file_and_leave_nothing_behind(
     config: Path, session: boto3.Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -218,6 +218,7 @@ async def test_a_new_cluster_does_not_start(site: Site) -> None:
     await check_complete(site, "first")
 
 
+@pytest.mark.long
 async def test_non_voters_in_the_settings_serve_waits_and_count_for_nothing(site: Site) -> None:
     for name in NAMES:
         site.install(name, re.sub(r'(raft_address = "10.0.[23].*)', r"\1\nnon_voter = true", GUIDE))
@@ -286,6 +287,7 @@ async def test_a_majority_is_lost(running: Site) -> None:
     assert new.cluster_identity != old.cluster_identity
 
 
+@pytest.mark.long
 async def test_all_members_are_lost_or_their_data_is_wrong(running: Site) -> None:
     await running.follow("All members are lost", last=1)
     await running.write("wrong")

@@ -75,6 +75,7 @@ def plan(directory: Path, faults: list[str]) -> harness.Plan:
     )
 
 
+@pytest.mark.long
 async def test_a_fault_has_its_proof_or_is_void(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

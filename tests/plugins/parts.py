@@ -17,6 +17,8 @@ import pytest
 
 REQUIRE_SERVERS = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
 """Set where a missing server must fail the run: a test that did not run proves nothing."""
+SLOW_TIMEOUT_S = 180
+"""After this time, a slow test counts as hanging. Some need 45 s beside two others on 2 cores."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -42,6 +44,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if "redis_server" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.slow)
+    if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

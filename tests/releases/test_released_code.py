@@ -63,7 +63,7 @@ def tour(directory, *, server, clients):
 
 @pytest.mark.parametrize(
     "release",
-    [pytest.param(one, marks=[pytest.mark.long] * (one == "ce1e820")) for one in RELEASES],
+    [pytest.param(one, marks=[pytest.mark.long] * (one != "60db8ccb")) for one in RELEASES],
     indirect=True,
     scope="module",
 )

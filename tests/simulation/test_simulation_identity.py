@@ -11,7 +11,10 @@ from identity_bugs import ACCIDENTS, a_cluster_is_founded_in_one_round, a_log_ma
 from chaos.simulation.world import World
 
 
-@pytest.mark.parametrize("name", ACCIDENTS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(one, marks=[pytest.mark.long] * (at % 2)) for at, one in enumerate(ACCIDENTS)],
+)
 @pytest.mark.slow
 def test_accidents_with_directories_lose_nothing(name: str) -> None:
     kind, seeds = ACCIDENTS[name]
