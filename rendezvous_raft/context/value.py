@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
+from rendezvous_raft.context import baggage as w3c
 from rendezvous_raft.context.lineage import ANY_SERVICE, Lineage
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded
 from rendezvous_raft.limits import (
-    BAGGAGE_BYTES_MAX,
     CONTEXT_BRANCHES_MAX,
     CONTEXT_BYTES_MAX,
     ID_ALPHABET,
@@ -36,8 +36,6 @@ REVISION_MAX = 2**63 - 1
 CLUSTER_IDENTITY_PATTERN = "[0-9a-f]{16}"
 """The text form of the identity of a cluster."""
 
-_BAGGAGE = "baggage"
-_BAGGAGE_MEMBER = "rendezvous"
 _FORMAT_VERSION = "1"
 _SAFE_CHARACTERS = "/:@"  # allowed in ids, and never quoted, like letters, digits and `_.-~`
 _ID = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}")
@@ -157,7 +155,7 @@ class RendezvousContext(_Snapshot):
             baggage: The W3C `baggage` header that the message has so far, or an empty string. The
                 result then also has a `baggage` header, with the context as one of its members.
                 Services that forward baggage, for example with OpenTelemetry, pass the context on
-                without knowing Rendezvous. It is left out if the header would exceed 8,192 bytes.
+                without knowing Rendezvous. The member is left out if the header has no room for it.
 
         Raises:
             LimitExceeded: See `encode`.
@@ -165,10 +163,9 @@ class RendezvousContext(_Snapshot):
         text = self.encode()
         headers = {CONTEXT_HEADER: text}
         if baggage is not None:
-            others = [part for part in baggage.split(",") if part.strip() and not _member(part)]
-            joined = ",".join([*others, f"{_BAGGAGE_MEMBER}={quote(text, safe=_SAFE_CHARACTERS)}"])
-            if len(joined) <= BAGGAGE_BYTES_MAX:
-                headers[_BAGGAGE] = joined
+            joined = w3c.merged(baggage, [text])
+            if w3c.find(joined) or w3c.find(baggage):  # an older context must not stay
+                headers[w3c.HEADER] = joined
         return headers
 
     @classmethod
@@ -193,9 +190,8 @@ class RendezvousContext(_Snapshot):
             lower_name = _text(name).lower()
             if lower_name in {CONTEXT_HEADER, CONTEXT_HEADER_JMS}:
                 texts.append(value)
-            elif lower_name == _BAGGAGE:
-                members = map(_member, _text(value).split(","))
-                member = next((found for found in members if found), member)
+            elif lower_name == w3c.HEADER:
+                member = w3c.find(_text(value)) or member
         if len(texts) < 2:
             return cls.decode(texts[0] if texts else member, on_dropped=on_dropped)
         merged = _merged([cls.decode(text) for text in texts])
@@ -272,12 +268,6 @@ def _parse_text(text: str) -> tuple[RendezvousContext | None, str]:
 
 def _text(value: object) -> str:
     return value.decode("latin-1") if isinstance(value, bytes) else str(value)
-
-
-def _member(part: str) -> str:
-    """Returns the context in one part of a `baggage` header. Empty: it is another member."""
-    name, _, value = part.partition("=")
-    return unquote(value.partition(";")[0].strip()) if name.strip() == _BAGGAGE_MEMBER else ""
 
 
 def _quoted(value: str) -> str:
