@@ -39,6 +39,7 @@ from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import kafka, tasks
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import (
+    baggage,
     context_fields,
     context_headers,
     message_attributes,
@@ -65,6 +66,8 @@ class Propagation:
     """The libraries, by their names on PyPI."""
     hosts: Sequence[str] = ()
     """Names of the hosts that may see the context, with `*` and `?`. Needed for HTTP and gRPC."""
+    baggage: bool = False
+    """Whether calls to these hosts also have the context in their W3C baggage."""
 
     def __post_init__(self) -> None:
         for name in ("clients", "hosts"):
@@ -72,6 +75,10 @@ class Propagation:
                 raise InvalidArgument.for_field(name, "must be a list of names")
         if not self.clients or set(self.clients) - CLIENTS.keys():
             raise InvalidArgument.for_field("clients", f"must be among {', '.join(CLIENTS)}")
+        if not isinstance(self.baggage, bool):
+            raise InvalidArgument.for_field("baggage", "must be true or false")
+        if self.baggage and not self.hosts:
+            raise InvalidArgument.for_field("baggage", "needs hosts, to whose calls it applies")
         if not self.hosts and {"requests", "httpx", "grpcio"} & set(self.clients):
             raise InvalidArgument.for_field(
                 "hosts", 'must name the hosts of your services, for example ["*.internal"]'
@@ -94,6 +101,8 @@ class ContextInstrumentor(LibraryPatcher):
     def __init__(self, rules: Iterable[Propagation]) -> None:
         super().__init__(rules)
         hosts = [translate(host) for rule in self.rules for host in rule.hosts]
+        with_baggage = [translate(one) for rule in self.rules if rule.baggage for one in rule.hosts]
+        hosts.insert(0, f"(?P<baggage>{'|'.join(with_baggage) or '(?!)'})")
         self._trusted = re.compile("|".join(hosts), re.IGNORECASE)
 
     def libraries(self) -> Mapping[str, Library]:
@@ -109,7 +118,7 @@ def _call(
 ) -> Any:
     if not _gets_context(trusted, request):
         return original(http, request, *arguments, **options)
-    with _sending(request, context_to_send()):
+    with _sending(trusted, request, context_to_send()):
         response = original(http, request, *arguments, **options)
         update_context(response.headers)
         return response
@@ -118,7 +127,7 @@ def _call(
 async def _call_async(trusted: Pattern, original: Hook, http: Any, request: Any) -> Any:
     if not _gets_context(trusted, request):
         return await original(http, request)
-    with _sending(request, await context_to_send_async()):
+    with _sending(trusted, request, await context_to_send_async()):
         response = await original(http, request)
         update_context(response.headers)
         return response
@@ -136,7 +145,7 @@ def _gets_context(trusted: Pattern, request: Any) -> bool:
 
 
 @contextmanager
-def _sending(request: Any, context: RendezvousContext | None) -> Generator[None]:
+def _sending(trusted: Pattern, request: Any, context: RendezvousContext | None) -> Generator[None]:
     """Adds the context to a request during the block. A redirect must not copy it."""
     own = request.headers.get(CONTEXT_HEADER)
     if context is not None and own is not None:
@@ -144,8 +153,10 @@ def _sending(request: Any, context: RendezvousContext | None) -> Generator[None]
         context = RendezvousContext.from_headers(both) or context
     with use_context(context):
         request.headers.update(context_headers())
+    match = trusted.match(urlsplit(str(request.url)).hostname or "")
     try:
-        yield
+        with baggage.in_headers(request.headers, context, adds=bool(match and match["baggage"])):
+            yield
     finally:
         del request.headers[CONTEXT_HEADER]
         if own is not None:
@@ -198,8 +209,8 @@ def _connect(trusted: Pattern, original: Hook, *arguments: Any, **options: Any) 
     from rendezvous_raft.propagation.grpc import ClientInterceptor
 
     channel = original(*arguments, **options)
-    if _is_trusted(trusted, signature(original).bind(*arguments, **options).arguments):
-        return grpc.intercept_channel(channel, ClientInterceptor())
+    if match := _match_target(trusted, signature(original).bind(*arguments, **options).arguments):
+        return grpc.intercept_channel(channel, ClientInterceptor(baggage=bool(match["baggage"])))
     return channel
 
 
@@ -207,20 +218,21 @@ def _connect_async(trusted: Pattern, original: Hook, *arguments: Any, **options:
     from rendezvous_raft.propagation.grpc import aio_client_interceptors
 
     call = signature(original).bind(*arguments, **options)
-    if _is_trusted(trusted, call.arguments):
+    if match := _match_target(trusted, call.arguments):
         own = call.arguments.get("interceptors") or ()
-        call.arguments["interceptors"] = [*aio_client_interceptors(), *own]
+        ours = aio_client_interceptors(baggage=bool(match["baggage"]))
+        call.arguments["interceptors"] = [*ours, *own]
     return original(*call.args, **call.kwargs)
 
 
-def _is_trusted(trusted: Pattern, arguments: Mapping[str, Any]) -> bool:
-    """Returns whether a channel of gRPC leads to a host that may see the context."""
+def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[str] | None:
+    """Returns a match if a channel of gRPC leads to a host that may see the context."""
     from rendezvous_raft.client._transport import CHANNEL_OPTIONS
 
     # Targets are `posts:50051`, `dns:posts:50051` or `dns://8.8.8.8/posts:50051`.
     address = re.sub(r"^(dns|ipv4|ipv6|xds):(//[^/]*/)?", "", arguments["target"])
     is_for_rendezvous = arguments.get("options") is CHANNEL_OPTIONS
-    return not is_for_rendezvous and bool(trusted.match(urlsplit(f"//{address}").hostname or ""))
+    return None if is_for_rendezvous else trusted.match(urlsplit(f"//{address}").hostname or "")
 
 
 CLIENTS: dict[str, Library] = {
@@ -255,4 +267,4 @@ CLIENTS: dict[str, Library] = {
     **kafka.SENDERS,
 }
 """The functions that each client sends with, or connects with, and their hooks. The hooks get the
-pattern of trusted hosts first."""
+pattern of trusted hosts first. Its group `baggage` matches those that get baggage too."""

@@ -25,6 +25,7 @@ import grpc
 import grpc.aio
 
 from rendezvous_raft.context import DropHook, Session, current_session, use_session
+from rendezvous_raft.propagation.baggage import in_metadata
 from rendezvous_raft.propagation.calls import (
     Admission,
     IncomingCall,
@@ -204,9 +205,11 @@ class ClientInterceptor(
 
     Args:
         on_dropped: Called with the reason when a returned context is ignored.
+        baggage: Whether calls also have the context in their W3C baggage.
     """
 
-    def __init__(self, *, on_dropped: DropHook | None = None) -> None:
+    def __init__(self, *, on_dropped: DropHook | None = None, baggage: bool = False) -> None:
+        self._baggage = baggage
         self._on_dropped = counting_drops("grpc", on_dropped)
 
     def _intercept(
@@ -218,9 +221,8 @@ class ClientInterceptor(
         session, context = current_session(), context_to_send()
         if session is None or context is None:
             return continuation(client_call_details, request)
-        own = client_call_details.metadata or ()
-        details = _Details((*own, *context.to_headers().items()))
-        call = continuation(details, request)
+        with in_metadata(client_call_details.metadata or (), context, adds=self._baggage) as own:
+            call = continuation(_Details((*own, *context.to_headers().items())), request)
         pending = _PendingCall(call, session, self._on_dropped)
         return call if pending.update() else pending
 
@@ -281,8 +283,8 @@ class _PendingCall:
 
 
 class _AioClientInterceptor:
-    def __init__(self, on_dropped: DropHook | None) -> None:
-        self._on_dropped = on_dropped
+    def __init__(self, on_dropped: DropHook | None, *, baggage: bool) -> None:
+        self._on_dropped, self._baggage = on_dropped, baggage
 
     async def intercept(
         self,
@@ -293,15 +295,15 @@ class _AioClientInterceptor:
         session, context = current_session(), await context_to_send_async()
         if session is None or context is None:
             return await continuation(client_call_details, request)
-        metadata = (*(client_call_details.metadata or ()), *context.to_headers().items())
-        details = grpc.aio.ClientCallDetails(
-            client_call_details.method,
-            client_call_details.timeout,
-            grpc.aio.Metadata(*metadata),
-            client_call_details.credentials,
-            client_call_details.wait_for_ready,
-        )
-        call = await continuation(details, request)
+        with in_metadata(client_call_details.metadata or (), context, adds=self._baggage) as own:
+            details = grpc.aio.ClientCallDetails(
+                client_call_details.method,
+                client_call_details.timeout,
+                grpc.aio.Metadata(*own, *context.to_headers().items()),
+                client_call_details.credentials,
+                client_call_details.wait_for_ready,
+            )
+            call = await continuation(details, request)
         with suppress(NotImplementedError):  # Another interceptor has answered, without metadata.
             call.add_done_callback(partial(self._update, session))
         return call
@@ -331,7 +333,7 @@ class _StreamStream(_AioClientInterceptor, grpc.aio.StreamStreamClientIntercepto
 
 
 def aio_client_interceptors(
-    *, on_dropped: DropHook | None = None
+    *, on_dropped: DropHook | None = None, baggage: bool = False
 ) -> list[grpc.aio.ClientInterceptor]:
     """Returns what `ClientInterceptor` does, for the channels of `grpc.aio`.
 
@@ -339,4 +341,4 @@ def aio_client_interceptors(
     """
     kinds = (_UnaryUnary, _UnaryStream, _StreamUnary, _StreamStream)
     hook = counting_drops("grpc", on_dropped)
-    return [kind(hook) for kind in kinds]
+    return [kind(hook, baggage=baggage) for kind in kinds]
