@@ -1,0 +1,121 @@
+// These tests check the middleware against the test vectors of the format.
+package rendezvous
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"slices"
+	"testing"
+	"time"
+)
+
+// described is a context as the vectors describe it.
+type described struct {
+	R, V, C string
+	Q, U, X []string
+	M, E    map[string]string
+}
+
+type vector struct {
+	Name, Text, Response, Service, ID, Digits       string
+	Server, Database, Origin, Header, Secret, Value string
+	IDs, Rows, Lines                                []string
+	Complete, Proven                                bool
+	Ms, Now                                         int64
+	Context                                         *described
+}
+
+func sorted(list []string) []string { return slices.Sorted(slices.Values(list)) }
+
+func describe(c state, ok bool) *described {
+	if !ok {
+		return nil
+	}
+	origins := func(markers map[string]string) map[string]string {
+		plain := map[string]string{}
+		for id, origin := range markers {
+			plain[id] = unescape(origin)
+		}
+		return plain
+	}
+	d := described{R: c.id, C: c.cluster, M: origins(c.markers), E: origins(c.earlier)}
+	d.Q, d.U, d.X = sorted(c.unacknowledged), sorted(c.unnamed), sorted(c.replaced)
+	if c.revision > 0 {
+		d.V = fmt.Sprint(c.revision)
+	}
+	return &d
+}
+
+func TestVectors(t *testing.T) {
+	var vectors map[string][]vector
+	data, err := os.ReadFile("../../../../docs/format-vectors.json")
+	if err == nil {
+		err = json.Unmarshal(data, &vectors)
+	}
+	if err != nil || len(vectors) == 0 {
+		t.Fatal("no vectors:", err)
+	}
+	for kind, list := range vectors {
+		for _, v := range list {
+			t.Run(kind+"/"+v.Name, func(t *testing.T) { check(t, kind, v) })
+		}
+	}
+}
+
+func check(t *testing.T, kind string, v vector) {
+	equal := func(got, want any) {
+		t.Helper()
+		if fmt.Sprintf("%+v", got) != fmt.Sprintf("%+v", want) {
+			t.Errorf("got %+v, want %+v", got, want)
+		}
+	}
+	c, ok := parse(v.Text)
+	switch kind {
+	case "contexts":
+		equal(describe(c, ok), v.Context)
+		if ok {
+			equal(describe(parse(c.encode())), v.Context)
+		}
+	case "responses":
+		c.learn(v.Response)
+		equal(describe(c, ok), v.Context)
+	case "reads":
+		equal(sorted(c.idsOf(v.Service)), v.IDs)
+		equal(c.isComplete(v.Service), v.Complete)
+	case "evidence":
+		equal(proves(v.Rows, v.ID), v.Proven)
+	case "times":
+		equal(digitsOf(v.Ms), v.Digits)
+	case "origins":
+		equal(originOf(v.Server, v.Database, v.Rows), v.Origin)
+	case "baggage":
+		equal(fromBaggage(v.Header), v.Text)
+	case "tokens":
+		texts := func(nowS int64) (texts []string) {
+			for _, line := range readToken(v.Secret, v.Value, time.Unix(nowS, 0)) {
+				texts = append(texts, line.text)
+			}
+			return texts
+		}
+		equal(texts(v.Now), v.Lines)
+		if len(v.Lines) > 0 {
+			equal(signToken(v.Secret, texts(0)), v.Value)
+		}
+	default:
+		t.Error("unknown kind of vector")
+	}
+}
+
+func TestAContextThatHasNoRoomForItsMarkersSaysSo(t *testing.T) {
+	c := newState("r1")
+	for count := 1; count <= 100; count++ {
+		id := fmt.Sprintf("shop-%026d", count)
+		c.markers[id], c.unacknowledged = "p...", append(c.unacknowledged, id)
+		received, ok := parse(c.encode())
+		isComplete := received.isComplete("shop")
+		if !ok || isComplete != (len(received.markers) == count) || (count <= 40 && !isComplete) {
+			t.Fatal(count, c.encode())
+		}
+	}
+}

@@ -1,0 +1,496 @@
+// Lets the reads of a request see its writes, on replicas of PostgreSQL and across services.
+// For Express and pg. It needs no server, and follows docs/format.md of Rendezvous.
+
+import { createHmac, randomBytes, timingSafeEqual } from "node:crypto";
+import { unescape } from "node:querystring";
+import { setTimeout as sleep } from "node:timers/promises";
+import { crc32 } from "node:zlib";
+
+const HEADER = "rendezvous-context";
+const TOKEN_HEADER = "rendezvous-token";
+const TOKEN_LIFETIME_S = 60;
+const STEP_TIMEOUT_MS = 2000; // for a look or a marker, so that neither can hang a request
+const TIDY_EVERY_MS = 60_000;
+const DELETED_AT_ONCE = 250;
+
+/**
+ * Returns the middleware, which sets `req.rendezvous`.
+ *
+ * @param options.service The name of the data, the same in all applications that use it.
+ * @param options.primary A `pg.Pool`.
+ * @param options.replica A `pg.Pool`.
+ * @param options.waitMs How long all reads of a request together wait for the replica.
+ * @param options.secret Signs the cookie and the token. Set it only where users call directly.
+ * @param options.count Gets the name of an event and perhaps its error, for your metrics.
+ */
+export function rendezvous(options) {
+  const settings = { waitMs: 500, count: console.warn, ...options, tidyAtMs: 0 };
+  const { service, primary, replica, secret } = settings;
+  if (!service || !primary || !replica) throw new TypeError("set service, primary and replica");
+  if (secret && secret.length < 16) throw new TypeError("secret needs at least 16 characters");
+  if (!(settings.waitMs >= 0)) throw new TypeError("waitMs must be a number, 0 or more");
+  return (req, res, next) => {
+    req.rendezvous = new Request(settings, req, res);
+    next();
+  };
+}
+
+class Request {
+  #settings;
+  #context;
+  #lines = []; // of the cookie and the token
+  #hasWritten = false;
+  #hasLeft = false; // whether another service knows of the request
+  #deadlineMs; // the end of the budget, which begins when the first read has to wait
+  #failedPools = new Set(); // a request pays for each only once
+
+  constructor(settings, req, res) {
+    const { secret, count } = (this.#settings = settings);
+    const text = req.headers[HEADER] ?? fromBaggage(req.headers.baggage);
+    const received = text === undefined ? null : Context.parse(text);
+    this.#context = received ?? new Context(ulid(Date.now()));
+    if (!received && text !== undefined) {
+      count("context_lost");
+      if (!secret) this.#context.lose(); // a stranger's header must not fail other services
+    } else if (!received && !secret) {
+      count("no_context");
+    }
+    if (!received && secret) {
+      const cookie = /(?:^|;)\s*rendezvous=([^;\s]*)/.exec(req.headers.cookie ?? "")?.[1];
+      const values = [...split(req.headers[TOKEN_HEADER]), cookie ?? ""];
+      this.#lines = values.flatMap((value) => readToken(secret, value.trim(), Date.now()));
+      this.#context.earlier = new Map(this.#lines.flatMap((line) => [...line.context.markers]));
+    }
+
+    const known = new Set(received?.unacknowledged);
+    const writeHead = res.writeHead;
+    res.writeHead = (...args) => {
+      if (this.#hasWritten && received) res.setHeader(HEADER, this.#context.response(known));
+      else if (this.#hasWritten && secret) this.#setToken(req, res);
+      return writeHead.apply(res, args);
+    };
+  }
+
+  /** Returns the header for a call or a message to one of your own services. */
+  headers() {
+    this.#hasLeft = true;
+    return { [HEADER]: this.#context.toString() };
+  }
+
+  /** Adds what a called service has written. Takes the header of its response, if it has one. */
+  learn(text) {
+    if (text === null || text === undefined) return;
+    this.#hasWritten = true;
+    this.#context.learn(text);
+  }
+
+  /** Runs `work(client)` in a transaction on the primary, and then writes a marker behind it. */
+  async write(work) {
+    const client = await begin(this.#settings.primary, "BEGIN");
+    let isMarked = false;
+    try {
+      const result = await work(client);
+      try {
+        await client.query("COMMIT");
+      } finally {
+        isMarked = await this.#mark(client); // a commit without an answer may have succeeded
+      }
+      return result;
+    } finally {
+      client.release(!isMarked); // `true` closes the connection, which also rolls back
+    }
+  }
+
+  /** Runs `work(client)` on a server that has the writes of the request, or counts the read. */
+  async read(work) {
+    const { service, primary, replica, waitMs, count } = this.#settings;
+    const ids = this.#context.idsOf(service);
+    const contexts = [this.#context, ...this.#lines.map((line) => line.context)];
+    const isComplete = contexts.every((context) => context.isComplete(service));
+    if (isComplete && ids.length === 0) return work(replica);
+
+    for (let pauseMs = 2; isComplete; pauseMs = Math.min(2 * pauseMs, 100)) {
+      const look = await this.#look(replica, ids);
+      if (!look) break;
+      if (look.hasAll) return finish(look.client, work);
+      finish(look.client, ignore).catch(ignore);
+      this.#deadlineMs ??= performance.now() + waitMs;
+      const leftMs = this.#deadlineMs - performance.now();
+      if (leftMs <= 0) break;
+      await sleep(Math.min(pauseMs, leftMs));
+    }
+    // The primary needs evidence too: it lacks open transactions, and what a failover has lost.
+    const look = await this.#look(primary, ids);
+    count(isComplete && look?.hasAll ? "moved_read" : "read_without_evidence");
+    return look ? finish(look.client, work) : work(replica);
+  }
+
+  /** Looks for markers in a new transaction, and leaves it open. Returns null after a failure. */
+  async #look(pool, ids) {
+    if (this.#failedPools.has(pool)) return null;
+    const beginning = begin(pool, "BEGIN READ ONLY");
+    try {
+      return await limited(beginning.then((client) => lookFor(client, ids)));
+    } catch (error) {
+      beginning.then((client) => client.release(true), ignore);
+      this.#failedPools.add(pool);
+      this.#settings.count("failed_look", error);
+      return null;
+    }
+  }
+
+  async #mark(client) {
+    const settings = this.#settings;
+    this.#hasWritten = true;
+    try {
+      const marker = await limited(insertMarker(client, settings.service, this.#context));
+      this.#context.add(marker);
+    } catch (error) {
+      this.#context.lose();
+      settings.count("failed_marker", error);
+      return false;
+    }
+    if (performance.now() >= settings.tidyAtMs) {
+      settings.tidyAtMs = performance.now() + TIDY_EVERY_MS;
+      tidy(settings.primary).catch((error) => settings.count("failed_cleaning", error));
+    }
+    return true;
+  }
+
+  #setToken(req, res) {
+    const isCovered = ({ context, isFinished }) =>
+      isFinished &&
+      context.unnamed.size === 0 &&
+      ![...context.markers.keys()].some((id) => this.#context.earlier.has(id));
+    const expiresS = Math.ceil(Date.now() / 1000) + TOKEN_LIFETIME_S;
+    const own = this.#context.with({ earlier: new Map(), replaced: [] });
+    const older = this.#lines.filter((line) => !isCovered(line)).map((line) => line.text);
+    const lines = [...new Set([`${expiresS} ${own}${this.#hasLeft ? "" : ";s=1"}`, ...older])];
+    while (lines.length > 8 || lines.join("\n").length > 2100) lines.pop();
+    const token = signToken(this.#settings.secret, lines);
+    const fitsTwice = token.length <= 1500; // nginx has 4 KiB for all headers
+    if (fitsTwice || req.headers[TOKEN_HEADER]) res.setHeader(TOKEN_HEADER, token);
+    if (!fitsTwice && req.headers[TOKEN_HEADER]) return;
+    const attributes = `Max-Age=${TOKEN_LIFETIME_S}; Path=/; HttpOnly; SameSite=Lax`;
+    res.append("set-cookie", `rendezvous=${token}; ${attributes}${req.secure ? "; Secure" : ""}`);
+  }
+}
+
+// PostgreSQL
+
+const ignore = () => {};
+
+async function begin(pool, statement) {
+  const client = await pool.connect();
+  // Without a listener, a lost connection ends the process. Its queries report the error too.
+  client.off("error", ignore).on("error", ignore);
+  try {
+    await client.query(statement);
+    return client;
+  } catch (error) {
+    client.release(true);
+    throw error;
+  }
+}
+
+/** Reads in the transaction of the look, because a pooler may send the next one elsewhere. */
+async function finish(client, work) {
+  let hasEnded = false;
+  try {
+    const result = await work(client);
+    hasEnded = await client.query("COMMIT").catch(ignore);
+    return result;
+  } finally {
+    client.release(!hasEnded);
+  }
+}
+
+function limited(promise) {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => reject(new Error("the database is too slow")), STEP_TIMEOUT_MS);
+    promise.then(resolve, reject).finally(() => clearTimeout(timer));
+  });
+}
+
+async function lookFor(client, ids) {
+  // A logical replica that is still copying its tables may have a marker without the data.
+  const copying = await client.query("SELECT FROM pg_subscription_rel WHERE srsubstate <> 'r'");
+  const rows = await markersAndNotes(client, ids);
+  return { client, hasAll: copying.rowCount === 0 && ids.every((id) => proves(rows, id)) };
+}
+
+async function markersAndNotes(client, ids) {
+  const { rows } = await client.query(
+    `SELECT branch_id FROM rendezvous_branches
+     WHERE branch_id = ANY($1) OR (branch_id > '=' AND branch_id < '>')`,
+    [ids],
+  );
+  return rows.map((row) => row.branch_id);
+}
+
+/** Writes a marker. It replaces the earlier ones that its server has already. */
+async function insertMarker(client, service, context) {
+  const earlier = context.idsOf(service);
+  const rows = await markersAndNotes(client, earlier);
+  const facts = await client.query(
+    `SELECT system_identifier::text AS server, current_database() AS database,
+       extract(epoch FROM clock_timestamp()) * 1000 AS now_ms FROM pg_control_system()`,
+  );
+  const { server, database, now_ms: nowMs } = facts.rows[0];
+  const origin = originOf(server, database, rows);
+  const id = prefixOf(service) + ulid(Math.max(Number(nowMs), horizonMs(rows) + 1));
+  await client.query("INSERT INTO rendezvous_branches (branch_id) VALUES ($1)", [id]);
+  const isHere = (one) => (context.markers.get(one) ?? context.earlier.get(one)) === origin;
+  return { id, origin, replaces: earlier.filter((one) => isHere(one) && proves(rows, one)) };
+}
+
+/** Raises the horizon, and deletes the markers behind it. */
+async function tidy(pool) {
+  const { rows } = await pool.query(
+    `SELECT extract(epoch FROM least(now() - interval '1 hour',
+       (SELECT min(xact_start) - interval '2 minutes' FROM pg_stat_activity
+        WHERE backend_xid IS NOT NULL AND datname = current_database()),
+       (SELECT min(prepared) - interval '2 minutes' FROM pg_prepared_xacts
+        WHERE database = current_database()))) * 1000 AS ms
+     WHERE obj_description('rendezvous_branches'::regclass, 'pg_class')
+       = 'Rendezvous: writers replace old markers by a horizon'`,
+  );
+  for (let isDue = rows.length > 0; isDue; ) {
+    const { rowCount } = await pool.query(
+      `WITH note AS (
+         INSERT INTO rendezvous_branches VALUES ('=horizon:' || $1, '2037-12-31')
+         ON CONFLICT DO NOTHING)
+       DELETE FROM rendezvous_branches WHERE branch_id = ANY(ARRAY(
+         SELECT branch_id FROM rendezvous_branches
+         WHERE (branch_id > '=horizon:' AND branch_id < '=horizon:' || $1)
+           OR (written_at < now() - interval '1 hour' AND branch_id ~ $2
+             AND left(right(branch_id, 26), 10) <= $1)
+         LIMIT ${DELETED_AT_ONCE}))`,
+      [digitsOf(Number(rows[0].ms)), TIMED_ID.source],
+    );
+    isDue = rowCount === DELETED_AT_ONCE;
+  }
+}
+
+// Markers
+
+const DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ";
+const TIMED_ID = /-[0-7][0-9A-HJKMNP-TV-Z]{25}$/;
+
+export function digitsOf(timeMs) {
+  const digits = [...Math.floor(timeMs).toString(32).padStart(10, "0")];
+  return digits.map((digit) => DIGITS[parseInt(digit, 32)]).join("");
+}
+
+function timeOf(digits) {
+  return [...digits].reduce((timeMs, digit) => timeMs * 32 + DIGITS.indexOf(digit), 0);
+}
+
+function ulid(timeMs) {
+  return digitsOf(timeMs) + [...randomBytes(16)].map((byte) => DIGITS[byte % 32]).join("");
+}
+
+function prefixOf(service) {
+  return `${service.replace(/[^\w.:/@-]/gu, "_").slice(0, 101)}-`;
+}
+
+function horizonMs(rows) {
+  const horizons = rows.filter((row) => row.startsWith("=horizon:"));
+  return Math.max(-1, ...horizons.map((row) => timeOf(row.slice(-10))));
+}
+
+/** Returns whether a server with these markers and notes has a write. */
+export function proves(rows, id) {
+  return rows.includes(id) || (TIMED_ID.test(id) && timeOf(id.slice(-26, -16)) <= horizonMs(rows));
+}
+
+export function originOf(server, database, rows) {
+  const short = (name) => crc32(name).toString(16).padStart(8, "0");
+  const [note = ""] = rows.filter((row) => row.startsWith("=origin:")).sort();
+  return `p.${short(server)}.${short(database)}.${note.slice(-10)}`;
+}
+
+// The context
+
+const LOST = "a-context-of-this-request-was-lost";
+const NO_ROOM = "more-registrations-in-flight-than-a-context-can-carry";
+const isId = (text) => /^[\w.:/@-]{1,128}$/.test(text);
+const split = (text) => (text ? text.split(",") : []);
+
+export class Context {
+  revision = 0n; // v
+  cluster = ""; // c
+  unacknowledged = new Set(); // q
+  markers = new Map(); // m: the origin of each id
+  earlier = new Map(); // e
+  unnamed = new Set(); // u
+  replaced = []; // x
+  others = []; // fields that are only passed on, each as `name=value`
+
+  constructor(request) {
+    this.request = request;
+  }
+
+  /** Returns null for a damaged text. */
+  static parse(text) {
+    const [version, ...pairs] = text.split(";");
+    const fields = new Map(pairs.map((pair) => /^([^=]*)=(.*)$/.exec(pair)?.slice(1) ?? []));
+    const isReadable = version === "1" && text.length <= 2048 && /^[ -~]*$/.test(text);
+    if (!isReadable || fields.has(undefined) || fields.size < pairs.length) return null;
+    const { r = "", v = "0", c = "", q, m, u, e, x, ...others } = Object.fromEntries(fields);
+    const context = new Context(unescape(r));
+    const branches = split(q).filter(Boolean).map((id) => unescape(id));
+    if (![context.request, ...branches].every(isId) || branches.length > 16) return null;
+    if (!/^\d+$/.test(v) || BigInt(v) >= 2n ** 63n || !/^([0-9a-f]{16})?$/.test(c)) return null;
+    context.revision = BigInt(v);
+    context.cluster = c;
+    context.unacknowledged = new Set(branches);
+    context.others = Object.entries(others).map((pair) => pair.join("="));
+
+    if (m !== undefined) context.#parseLineage(m, e, split(u), split(x));
+    else if (context.revision > 1n) context.unnamed.add("*");
+    for (const id of context.unacknowledged) {
+      const isPlaceholder = id === NO_ROOM || id.startsWith("rendezvous-summary");
+      if (context.markers.has(id) || (isPlaceholder && m !== undefined)) continue;
+      context.unnamed.add(TIMED_ID.test(id) && !isPlaceholder ? id.slice(0, -26) : "*");
+    }
+    return context;
+  }
+
+  #parseLineage(m, e, unnamed, replaced) {
+    const [markers, earlier] = [m, e].map((text) =>
+      split(text).flatMap((group) => {
+        const [origin, first = "", ...rest] = group.split("!");
+        return [first, ...rest].map((id) => [id, origin]);
+      }),
+    );
+    const ids = [...markers, ...earlier].map(([id]) => id);
+    if ([...ids, ...replaced, ...unnamed.filter((one) => !/^[*+?]$/.test(one))].every(isId)) {
+      this.markers = new Map(markers);
+      this.earlier = new Map(earlier);
+      this.unnamed = new Set(unnamed);
+      this.#drop(replaced);
+    } else {
+      this.unnamed.add("*");
+    }
+  }
+
+  toString() {
+    for (const without of [{}, { replaced: [] }, { replaced: [], earlier: new Map() }]) {
+      const text = this.with(without).#encode();
+      if (text.length <= 2048) return text;
+    }
+    // Leaving a marker out would hide a write, so the text says that the writes are unknown.
+    return `1;r=${this.request};q=${LOST};m=;u=*`;
+  }
+
+  #encode() {
+    const list = (markers) => {
+      const groups = new Map();
+      for (const [id, origin] of markers) {
+        groups.set(origin, `${groups.get(origin) ?? origin}!${id}`);
+      }
+      return [...groups.values()].join(",");
+    };
+    let branches = [...this.unacknowledged];
+    if (branches.length > 16) branches = [this.unacknowledged.has(LOST) ? LOST : NO_ROOM];
+    const optional = {
+      v: this.revision || "",
+      c: this.cluster,
+      q: branches.join(","),
+      u: [...this.unnamed].join(","),
+      e: list(this.earlier),
+      x: this.replaced.join(","),
+    };
+    const fields = Object.entries(optional).filter(([, value]) => value !== "");
+    const own = [["r", this.request], ["m", list(this.markers)], ...fields];
+    return ["1", ...own.map((pair) => pair.join("=")), ...this.others].join(";");
+  }
+
+  with(fields) {
+    return Object.assign(new Context(this.request), this, fields);
+  }
+
+  /** Returns the header for a caller that has sent the branches in `known`. */
+  response(known) {
+    const unacknowledged = new Set([...this.unacknowledged].filter((id) => !known.has(id)));
+    return this.with({ unacknowledged, earlier: new Map() }).toString();
+  }
+
+  /** Merges the header of a response. */
+  learn(text) {
+    const answer = Context.parse(text);
+    if (answer && answer.request !== this.request) return;
+    this.cluster ||= answer?.cluster ?? "";
+    if (!answer || (answer.cluster && answer.cluster !== this.cluster)) return this.lose();
+    if (answer.revision > this.revision) this.revision = answer.revision;
+    if (answer.revision === 0n && answer.unacknowledged.size === 0) {
+      this.revision = 0n;
+      this.unnamed.add("?");
+    }
+    for (const id of answer.unacknowledged) this.unacknowledged.add(id);
+    for (const [id, origin] of answer.markers) this.markers.set(id, origin);
+    for (const one of answer.unnamed) this.unnamed.add(one);
+    this.#drop(answer.replaced);
+  }
+
+  add({ id, origin, replaces }) {
+    this.markers.set(id, origin);
+    this.unacknowledged.add(id);
+    this.#drop(replaces);
+  }
+
+  /** Notes that the request has writes which the context cannot name. */
+  lose() {
+    this.unacknowledged.add(LOST);
+    this.unnamed.add("*");
+  }
+
+  idsOf(service) {
+    const ids = new Set([...this.earlier.keys(), ...this.markers.keys()]);
+    return [...ids].filter((id) => id.slice(0, id.lastIndexOf("-") + 1) === prefixOf(service));
+  }
+
+  /** Returns whether the markers stand for all writes of a service. */
+  isComplete(service) {
+    return !["*", "+", prefixOf(service)].some((one) => this.unnamed.has(one));
+  }
+
+  #drop(ids) {
+    for (const id of ids) {
+      if (this.markers.delete(id)) this.unacknowledged.delete(id);
+      this.earlier.delete(id);
+    }
+    this.replaced = [...new Set([...this.replaced, ...ids])].slice(-16);
+  }
+}
+
+export function fromBaggage(header = "") {
+  const member = /(?:^|,)\s*rendezvous\s*=\s*([^,;\s]+)/.exec(header);
+  return member ? unescape(member[1]) : undefined;
+}
+
+// The cookie and the token
+
+function signature(secret, payload) {
+  return createHmac("sha256", secret).update(`rendezvous-cookie-1:${payload}`).digest("hex");
+}
+
+export function signToken(secret, lines) {
+  const payload = Buffer.from(lines.join("\n")).toString("base64url");
+  return `${payload}.${signature(secret, payload)}`;
+}
+
+/** Returns the lines that have not expired. A damaged or foreign value has none. */
+export function readToken(secret, value, nowMs) {
+  const [, payload, given] = /^([\w-]+)\.([0-9a-f]{64})$/.exec(value) ?? [];
+  if (!given || !timingSafeEqual(Buffer.from(given), Buffer.from(signature(secret, payload)))) {
+    return [];
+  }
+  const lines = Buffer.from(payload, "base64url").toString().split("\n");
+  return lines.flatMap((text) => {
+    const [, expiresS, rest = "", finished] = /^(\d+) (.*?)(;s=1)?$/.exec(text) ?? [];
+    const context = Context.parse(rest);
+    return context && expiresS * 1000 > nowMs ? [{ text, context, isFinished: !!finished }] : [];
+  });
+}

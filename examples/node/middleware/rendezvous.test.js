@@ -1,0 +1,77 @@
+// Checks the middleware against the test vectors of the format.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+
+import * as format from "./rendezvous.js";
+
+const { Context } = format;
+const vectors = JSON.parse(
+  readFileSync(new URL("../../../docs/format-vectors.json", import.meta.url)),
+);
+
+function each(kind, check) {
+  assert.ok(vectors[kind].length > 0);
+  for (const [at, vector] of vectors[kind].entries()) {
+    test(`${kind}: ${vector.name ?? at}`, () => check(vector));
+  }
+}
+
+/** Returns a context as the vectors describe it. */
+function described(context) {
+  const origins = (markers) =>
+    Object.fromEntries([...markers].map(([id, origin]) => [id, decodeURIComponent(origin)]));
+  const fields = {
+    r: context.request,
+    v: String(context.revision || ""),
+    c: context.cluster,
+    q: [...context.unacknowledged].sort(),
+    m: origins(context.markers),
+    e: origins(context.earlier),
+    u: [...context.unnamed].sort(),
+    x: context.replaced.toSorted(),
+  };
+  return Object.fromEntries(Object.entries(fields).filter(([, one]) => Object.keys(one).length));
+}
+
+each("contexts", ({ text, context }) => {
+  const parsed = Context.parse(text);
+  assert.deepEqual(parsed && described(parsed), context);
+  if (parsed) assert.deepEqual(described(Context.parse(parsed.toString())), context);
+});
+
+each("responses", ({ text, response, context }) => {
+  const caller = Context.parse(text);
+  caller.learn(response);
+  assert.deepEqual(described(caller), context);
+});
+
+each("reads", ({ text, service, ids, complete }) => {
+  const context = Context.parse(text);
+  assert.deepEqual([context.idsOf(service).sort(), context.isComplete(service)], [ids, complete]);
+});
+
+each("evidence", ({ rows, id, proven }) => assert.equal(format.proves(rows, id), proven));
+each("times", ({ ms, digits }) => assert.equal(format.digitsOf(ms), digits));
+each("baggage", ({ header, text }) => assert.equal(format.fromBaggage(header) ?? null, text));
+
+each("origins", ({ server, database, rows, origin }) => {
+  assert.equal(format.originOf(server, database, rows), origin);
+});
+
+each("tokens", ({ secret, now, value, lines }) => {
+  const texts = (nowS) => format.readToken(secret, value, nowS * 1000).map((line) => line.text);
+  assert.deepEqual(texts(now), lines);
+  if (lines.length > 0) assert.equal(format.signToken(secret, texts(0)), value);
+});
+
+test("a context that has no room for its markers says so", () => {
+  const context = new Context("r1");
+  for (let count = 1; count <= 100; count++) {
+    context.add({ id: `shop-${String(count).padStart(26, "0")}`, origin: "p...", replaces: [] });
+    const received = Context.parse(context.toString());
+    assert.equal(received.isComplete("shop"), received.markers.size === count);
+    if (count <= 40) assert.ok(received.isComplete("shop"));
+  }
+});

@@ -1,0 +1,105 @@
+"""Checks the SDK against the test vectors of `docs/format.md`, which Node.js and Go use too."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from rendezvous_raft.context import CONTEXT_HEADER, RendezvousContext, Session
+from rendezvous_raft.instrument import Rule
+from rendezvous_raft.propagation import cookie
+from rendezvous_raft.propagation.calls import learn
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking.needs import Asked, Needs
+from rendezvous_raft.tracking.origins import Origin
+
+VECTORS = json.loads((Path(__file__).parents[2] / "docs" / "format-vectors.json").read_bytes())
+
+
+def each(kind):
+    names = [one.get("name", str(at)) for at, one in enumerate(VECTORS[kind])]
+    return pytest.mark.parametrize("vector", VECTORS[kind], ids=names)
+
+
+def received(text):
+    context = RendezvousContext.decode(text)
+    return context and Session(context)
+
+
+def described(session):
+    """Returns what a request knows, as the vectors describe it."""
+    context = session.context
+    fields = {
+        "r": context.request_id,
+        "v": str(context.min_revision or ""),
+        "c": context.cluster_identity,
+        "q": sorted(context.unacknowledged),
+        "m": session.markers,
+        "e": context.lineage and dict(context.lineage.earlier),
+        "u": sorted(session.unnamed),
+        "x": context.lineage and sorted(context.lineage.replaced),
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+@each("contexts")
+def test_a_context_is_read_and_passed_on(vector):
+    session = received(vector["text"])
+    assert (session and described(session)) == vector["context"]
+    if session:
+        assert described(received(session.context.encode())) == vector["context"]
+
+
+@each("responses")
+def test_a_response_is_merged(vector):
+    session = received(vector["text"])
+    learn(session, {CONTEXT_HEADER: vector["response"]}, None)
+    assert described(session) == vector["context"]
+
+
+@each("reads")
+def test_a_read_knows_what_it_needs(vector):
+    session, rule = received(vector["text"]), Rule(service=vector["service"])
+    requests = [session, *(session.earlier.sessions if session.earlier else ())]
+    needs = [Needs(one, rule, None, Asked()) for one in requests]
+    assert sorted(one for some in needs for one in some.wanted(in_snapshot=False)) == vector["ids"]
+    assert (needs[0].doubt() is None) == vector["complete"]
+
+
+@each("evidence")
+def test_a_marker_or_a_horizon_proves_a_write(vector):
+    rows, branch_id = vector["rows"], vector["id"]
+    covered = horizon.covered([branch_id], horizon.latest(rows))
+    assert (branch_id in rows + covered) == vector["proven"]
+
+
+@each("times")
+def test_a_time_has_ten_digits(vector):
+    assert horizon.as_digits(vector["ms"]) == vector["digits"]
+
+
+@each("origins")
+def test_an_origin_names_the_data(vector):
+    ids = horizon.origin_ids(vector["rows"])
+    origin = Origin(kind="p", servers=[vector["server"]], database=vector["database"], ids=ids)
+    assert origin.text == vector["origin"]
+
+
+@each("baggage")
+def test_baggage_has_the_context(vector):
+    context = RendezvousContext.from_headers({"baggage": vector["header"]})
+    assert (context and context.encode()) == vector["text"]
+
+
+@each("tokens")
+def test_a_token_names_earlier_requests(vector, monkeypatch):
+    monkeypatch.setattr(cookie, "time", lambda: vector["now"])
+    session = Session.private("new")
+    browser = cookie.BrowserCookie(secret=vector["secret"], timeout_s=1, max_age_s=60)
+    browser.receive(f"rendezvous={vector['value']}", session)
+    found = session.earlier.sessions if session.earlier else ()
+    assert [(one.is_private, described(one)) for one in found] == [
+        (line.endswith(";s=1"), described(received(line.split()[1]))) for line in vector["lines"]
+    ]
