@@ -97,7 +97,7 @@ class Service:
 
 @contextmanager
 def serving(command, directory, database, **variables):
-    defaults = {"PORT": "0", "WAIT_MS": "20", "PGSSLMODE": "disable"}
+    defaults = {"PORT": "0", "WAIT_MS": "20", "TIMEOUT_MS": "60000", "PGSSLMODE": "disable"}
     variables = {"RENDEZVOUS_COOKIE_SECRET": SECRET, **defaults, **database.urls, **variables}
     options = {"cwd": directory, "env": {**os.environ, **variables}, "stdout": subprocess.PIPE}
     with (
@@ -362,9 +362,8 @@ def test_a_damaged_header_causes_no_error_page(start, other, python, item):
 
 def test_unknown_fields_are_passed_on(other, item):
     sent = "1;r=r1;z=a%20b;v=9223372036854775807;c=0f1e2d3c4b5a6978;m=;future=1=2,3;empty="
-    assert sorted(other.get(f"/next{item}", context(sent)).text.split(";")) == sorted(
-        sent.split(";")
-    )
+    passed_on = other.get(f"/next{item}", context(sent)).text
+    assert sorted(passed_on.split(";")) == sorted(sent.split(";"))
 
 
 def test_a_read_goes_ahead_on_the_replica_if_the_primary_is_silent(start, python, database, item):
@@ -373,19 +372,22 @@ def test_a_read_goes_ahead_on_the_replica_if_the_primary_is_silent(start, python
     late = context_of(python.post(f"{item}-2", context()))
     with socket.create_server(("127.0.0.1", 0)) as silent:  # a stand-in, which never answers
         url = f"postgresql://app@127.0.0.1:{silent.getsockname()[1]}/app"
-        with start(PRIMARY_URL=url) as cut, cut.counting(failed_look=1, read_without_evidence=1):
+        with start(PRIMARY_URL=url, TIMEOUT_MS="200") as cut:
             assert cut.get(item, late).status_code == 200
+            assert cut.get("/events").json().keys() == {"failed_look", "read_without_evidence"}
 
 
 def test_requests_succeed_without_the_table_of_markers(other, database, item):
     other.post(item)
+    before = Counter(other.get("/events").json())
     database.primary.execute("ALTER TABLE rendezvous_branches RENAME TO away")
     try:
         database.catch_up()
         written = context_of(other.post(f"{item}-2", context()))
         assert RendezvousContext.from_headers(written).unacknowledged == (LOST,)
         assert other.get(item, context(f"1;r=r1;m=!{marker()}")).status_code == 200
-        assert other.get("/events").json().keys() >= {"failed_marker", "failed_look"}
+        events = Counter(other.get("/events").json()) - before
+        assert events >= Counter(failed_marker=1, failed_look=2, read_without_evidence=1)
     finally:
         database.primary.execute("ALTER TABLE away RENAME TO rendezvous_branches")
         database.catch_up()
@@ -394,17 +396,17 @@ def test_requests_succeed_without_the_table_of_markers(other, database, item):
 def test_a_writer_replaces_old_markers_by_a_horizon(start, python, database, item):
     old, young = [marker(7_200) for _ in range(300)], marker(1_800)
     older_horizon = horizon.HORIZON + horizon.as_digits(1)
-    python.post(item)  # Python cleans once a minute too, so let it do that first.
+    python.post(item)
     database.primary.execute("DELETE FROM rendezvous_branches WHERE branch_id LIKE '=horizon:%'")
     database.primary.execute(
         "INSERT INTO rendezvous_branches SELECT unnest(%s::text[]), now() - interval '2 hours'",
-        [[*old, young, "chosen", older_horizon]],
+        [[*old, young, item, older_horizon]],
     )
     left = "SELECT count(*) = %s FROM rendezvous_branches WHERE branch_id = ANY(%s)"
     with start() as writer:
         writer.post(f"{item}-2")
         until(database.primary, left, 0, [*old, older_horizon])
-        assert database.primary.execute(left, [2, [young, "chosen"]]).fetchone() == (True,)
+        assert database.primary.execute(left, [2, [young, item]]).fetchone() == (True,)
         database.catch_up()
         with writer.counting():
             for reader in (python, writer):

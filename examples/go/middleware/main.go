@@ -29,6 +29,7 @@ func main() {
 		Primary: must(sql.Open("postgres", os.Getenv("PRIMARY_URL"))),
 		Replica: must(sql.Open("postgres", os.Getenv("REPLICA_URL"))),
 		Wait:    must(time.ParseDuration(cmp.Or(os.Getenv("WAIT_MS"), "500") + "ms")),
+		Timeout: must(time.ParseDuration(cmp.Or(os.Getenv("TIMEOUT_MS"), "2000") + "ms")),
 		Secret:  os.Getenv("RENDEZVOUS_COOKIE_SECRET"),
 		Count: func(event string, err error) {
 			events.Add(event, 1)

@@ -1,5 +1,7 @@
 // Lets the reads of a request see its writes, on replicas of PostgreSQL and across services.
 // For Express and pg. It needs no server, and follows docs/format.md of Rendezvous.
+//
+// `Request` has the reads and the writes. The sections after it have the SQL and the formats.
 
 import { createHmac, randomBytes, timingSafeEqual } from "node:crypto";
 import { unescape } from "node:querystring";
@@ -9,7 +11,6 @@ import { crc32 } from "node:zlib";
 const HEADER = "rendezvous-context";
 const TOKEN_HEADER = "rendezvous-token";
 const TOKEN_LIFETIME_S = 60;
-const STEP_TIMEOUT_MS = 2000; // for a look or a marker, so that neither can hang a request
 const TIDY_EVERY_MS = 60_000;
 const DELETED_AT_ONCE = 250;
 
@@ -20,15 +21,16 @@ const DELETED_AT_ONCE = 250;
  * @param options.primary A `pg.Pool`.
  * @param options.replica A `pg.Pool`.
  * @param options.waitMs How long all reads of a request together wait for the replica.
+ * @param options.timeoutMs How long a look or a marker may take, so that neither hangs a request.
  * @param options.secret Signs the cookie and the token. Set it only where users call directly.
  * @param options.count Gets the name of an event and perhaps its error, for your metrics.
  */
 export function rendezvous(options) {
-  const settings = { waitMs: 500, count: console.warn, ...options, tidyAtMs: 0 };
-  const { service, primary, replica, secret } = settings;
+  const settings = { waitMs: 500, timeoutMs: 2000, count: console.warn, ...options, tidyAtMs: 0 };
+  const { service, primary, replica, waitMs, timeoutMs, secret } = settings;
   if (!service || !primary || !replica) throw new TypeError("set service, primary and replica");
   if (secret && secret.length < 16) throw new TypeError("secret needs at least 16 characters");
-  if (!(settings.waitMs >= 0)) throw new TypeError("waitMs must be a number, 0 or more");
+  if (!(waitMs >= 0 && timeoutMs > 0)) throw new TypeError("waitMs or timeoutMs is no duration");
   return (req, res, next) => {
     req.rendezvous = new Request(settings, req, res);
     next();
@@ -130,7 +132,8 @@ class Request {
     if (this.#failedPools.has(pool)) return null;
     const beginning = begin(pool, "BEGIN READ ONLY");
     try {
-      return await limited(beginning.then((client) => lookFor(client, ids)));
+      const looking = beginning.then((client) => lookFor(client, ids));
+      return await within(this.#settings.timeoutMs, looking);
     } catch (error) {
       beginning.then((client) => client.release(true), ignore);
       this.#failedPools.add(pool);
@@ -143,8 +146,8 @@ class Request {
     const settings = this.#settings;
     this.#hasWritten = true;
     try {
-      const marker = await limited(insertMarker(client, settings.service, this.#context));
-      this.#context.add(marker);
+      const inserting = insertMarker(client, settings.service, this.#context);
+      this.#context.add(await within(settings.timeoutMs, inserting));
     } catch (error) {
       this.#context.lose();
       settings.count("failed_marker", error);
@@ -205,9 +208,9 @@ async function finish(client, work) {
   }
 }
 
-function limited(promise) {
+function within(timeoutMs, promise) {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => reject(new Error("the database is too slow")), STEP_TIMEOUT_MS);
+    const timer = setTimeout(() => reject(new Error("the database is too slow")), timeoutMs);
     promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });
 }

@@ -5,7 +5,7 @@ import pg from "pg";
 
 import { rendezvous } from "./rendezvous.js";
 
-const { PRIMARY_URL, REPLICA_URL, NEXT_URL, PORT = 3000, WAIT_MS = 500 } = process.env;
+const { PRIMARY_URL, REPLICA_URL, NEXT_URL, PORT = 3000 } = process.env;
 const primary = new pg.Pool({ connectionString: PRIMARY_URL });
 const replica = new pg.Pool({ connectionString: REPLICA_URL });
 for (const pool of [primary, replica]) pool.on("error", (error) => console.error(error.message));
@@ -27,8 +27,9 @@ app.get("/unprotected/items/:id", async (req, res) => {
   res.sendStatus(rowCount ? 200 : 404);
 });
 
-const secret = process.env.RENDEZVOUS_COOKIE_SECRET;
-app.use(rendezvous({ service: "shop", primary, replica, waitMs: Number(WAIT_MS), secret, count }));
+const { RENDEZVOUS_COOKIE_SECRET: secret, WAIT_MS = 500, TIMEOUT_MS = 2000 } = process.env;
+const limits = { waitMs: Number(WAIT_MS), timeoutMs: Number(TIMEOUT_MS) };
+app.use(rendezvous({ service: "shop", primary, replica, secret, count, ...limits }));
 
 app.post("/items/:id", async (req, res) => {
   await req.rendezvous.write((db) => db.query("INSERT INTO items VALUES ($1)", [req.params.id]));

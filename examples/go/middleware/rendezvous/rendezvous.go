@@ -1,5 +1,7 @@
 // Package rendezvous lets the reads of a request see its writes, on replicas of PostgreSQL and
 // across services. It needs no server, and follows docs/format.md of Rendezvous.
+//
+// Start with Store.Write and Store.Read. The sections after them have the SQL and the formats.
 package rendezvous
 
 import (
@@ -32,7 +34,7 @@ const (
 	header         = "rendezvous-context"
 	tokenHeader    = "rendezvous-token"
 	tokenLifetimeS = 60
-	stepTimeout    = 2 * time.Second // for a look or a marker, so that neither can hang a request
+	defaultTimeout = 2 * time.Second
 	tidyEveryS     = 60
 	deletedAtOnce  = 250
 )
@@ -42,6 +44,7 @@ type Store struct {
 	Service          string // the name of the data, the same in all applications that use it
 	Primary, Replica *sql.DB
 	Wait             time.Duration // how long all reads of a request together wait for the replica
+	Timeout          time.Duration // for a look or a marker, so that neither hangs a request. 0: 2 s
 	// Secret signs the cookie and the token. Set it only where users call the service directly.
 	Secret string
 	// Count gets the name of an event and perhaps its error, for your metrics. Nil: they are logged.
@@ -176,7 +179,10 @@ func (s *Store) Write(ctx context.Context, work func(*sql.Tx) error) error {
 }
 
 func (s *Store) mark(conn *sql.Conn, req *request) {
-	if err := insertMarker(conn, s.Service, req); err != nil {
+	// The marker is due even if the caller has gone, so this is not the context of the call.
+	ctx, cancel := context.WithTimeout(context.Background(), cmp.Or(s.Timeout, defaultTimeout))
+	defer cancel()
+	if err := insertMarker(ctx, conn, s.Service, req); err != nil {
 		req.Lock()
 		req.hasWritten = true
 		req.lose()
@@ -277,7 +283,7 @@ func (s *Store) look(ctx context.Context, req *request, db *sql.DB, ids []string
 	var err error
 	select {
 	case err = <-done:
-	case <-time.After(stepTimeout):
+	case <-time.After(cmp.Or(s.Timeout, defaultTimeout)):
 		err = errors.New("the database is too slow")
 	}
 	if err == nil {
@@ -386,9 +392,7 @@ func markersAndNotes(ctx context.Context, db Querier, ids []string) ([]string, e
 }
 
 // insertMarker writes a marker. It replaces the earlier ones that its server has already.
-func insertMarker(conn *sql.Conn, service string, req *request) error {
-	ctx, cancel := context.WithTimeout(context.Background(), stepTimeout)
-	defer cancel()
+func insertMarker(ctx context.Context, conn *sql.Conn, service string, req *request) error {
 	req.Lock()
 	earlier := req.idsOf(service)
 	req.Unlock()
