@@ -56,6 +56,9 @@ class Database:
         self.primary, self.replica = (
             stack.enter_context(psycopg.connect(url, autocommit=True)) for url in self.urls.values()
         )
+        # After a long pause, the replica would cancel queries that stand in the way of its replay.
+        self.replica.execute("ALTER SYSTEM SET max_standby_streaming_delay = -1")
+        self.replica.execute("SELECT pg_reload_conf()")
         self.primary.execute("CREATE TABLE items (id text PRIMARY KEY)")
         self.catch_up()
 
