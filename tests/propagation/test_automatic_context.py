@@ -86,7 +86,7 @@ app = get_wsgi_application()
 """
 
 
-def test_readers_wait_for_a_write_of_another_service(
+def test_readers_belong_to_the_request_of_the_service_that_has_written(
     redis_server: Any, rendezvous_server: TestServer, tmp_path: Path
 ) -> None:
     tmp_path.joinpath("edge.toml").write_text(RULES + EDGE_RULES, encoding="utf-8")
@@ -106,13 +106,12 @@ def test_readers_wait_for_a_write_of_another_service(
             tmp_path, "fastapi_app:app", "--worker-class", "asgi", runner=runner("rules.toml")
         ) as fastapi,
     ):
-        rendezvous_server.when_blocked(lambda: rendezvous_server.become_visible("posts"))
         response = httpx.post(edge, json=[django, fastapi], timeout=60)
     assert response.json() == ["Hello", '"Hello"']
-    write, *waits = (one for one in rendezvous_server.calls if one.method != "describe_request")
-    assert write.method == "register_branch"
-    assert [wait.method for wait in waits] == ["wait_request"] * 2
-    assert {wait.request_id for wait in waits} == {write.request_id}
+    # The server has the marker, so the readers only ask their node for further writes.
+    calls = [one for one in rendezvous_server.calls if one.method != "describe_request"]
+    assert sorted(one.method for one in calls) == ["register_branch", *["wait_request"] * 2]
+    assert len({one.request_id for one in calls}) == 1
 
 
 def request_id() -> str:
