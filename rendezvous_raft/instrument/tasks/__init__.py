@@ -1,0 +1,30 @@
+"""Carries the context through task queues.
+
+A task belongs to the request that has sent it. Its result carries the context back, so whoever
+depends on its end learns of its writes: the caller, the callback of a chord, or a dependent task.
+
+`jobs.py` has the steps that all queues share. Each other module says where one queue keeps the
+context, and at which of its functions the steps happen. The context always travels where a process
+without Rendezvous ignores it. `../queues.py` names the queues, and warns of others.
+"""
+
+from __future__ import annotations
+
+from rendezvous_raft.instrument.instrumentor import Library
+from rendezvous_raft.instrument.tasks import arq, celery, django, dramatiq, huey, rq
+from rendezvous_raft.instrument.tasks.jobs import RESULT_DELAY_S_MAX
+
+__all__ = ["RECEIVERS", "RESULT_DELAY_S_MAX", "SENDERS"]
+
+_QUEUES = {
+    "celery": celery,
+    "rq": rq,
+    "dramatiq": dramatiq,
+    "huey": huey,
+    "arq": arq,
+    "django-tasks": django,
+}
+SENDERS: dict[str, Library] = {name: queue.SENDER for name, queue in _QUEUES.items()}
+"""The hooks that send tasks and read results, for `[[propagate]]`."""
+RECEIVERS: dict[str, Library] = {name: queue.RECEIVER for name, queue in _QUEUES.items()}
+"""The hooks that run tasks and store results, for `[[receive]]`."""

@@ -1,0 +1,158 @@
+"""arq: the context travels in a field of the serialized job, and returns in one of the result.
+
+Both are dictionaries, of which arq reads only the fields that it knows. The hooks wrap the
+serializer and the deserializer of the application, so they work with JSON and MessagePack too.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from rendezvous_raft.context import use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.queues import warn_not_covered
+from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.propagation.calls import context_to_send_async
+
+
+@dataclass(slots=True)
+class _Run:
+    """One run of a job. Its request is not known until the worker has fetched the job."""
+
+    blocks: ExitStack = field(default_factory=ExitStack)
+    data: bytes | None = None
+    """The serialized job."""
+
+
+_run: ContextVar[_Run | None] = ContextVar("rendezvous_arq_run", default=None)
+
+
+def _or_default(function: Hook | None, name: str) -> Any:
+    """Returns the application's serializer or deserializer, or the one that arq would use."""
+    return function or getattr(sys.modules["arq.jobs"].pickle, name)
+
+
+def _adding(fields: jobs.Fields, serializer: Hook | None) -> Hook:
+    serialize = _or_default(serializer, "dumps")
+
+    def add(content: jobs.Fields) -> Any:
+        try:
+            return serialize({**content, **fields})
+        except Exception:  # noqa: BLE001 - any serializer; one with a schema may refuse our fields
+            data = serialize(content)
+            warn_not_covered("this serializer of arq")
+            return data
+
+    return add
+
+
+def _reading(found: dict[str, Any], deserializer: Hook | None) -> Hook:
+    def read(data: bytes) -> Any:
+        content = _or_default(deserializer, "loads")(data)
+        if isinstance(content, Mapping):
+            found.update(content)
+        return content
+
+    return read
+
+
+async def _enqueue(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    await context_to_send_async()  # waits for room in the context, which `_dump_job` must not
+    with jobs.bookkeeping():
+        return await original(*arguments, **options)
+
+
+def _dump_job(_: object, original: Hook, *rest: Any, serializer: Any = None, **options: Any) -> Any:
+    fields = jobs.fields_to_send(blocks_loop=False)
+    return original(*rest, serializer=_adding(fields, serializer), **options)
+
+
+async def _run_job(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    token = _run.set(run := _Run())
+    try:
+        with run.blocks:
+            return await original(*arguments, **options)
+    finally:
+        _run.reset(token)
+
+
+def _load_job(arrivals: Arrivals, original: Hook, data: bytes, *, deserializer: Any = None) -> Any:
+    found: dict[str, Any] = {}
+    job = original(data, deserializer=_reading(found, deserializer))
+    if (run := _run.get()) is not None:
+        run.data = data
+        fields = jobs.own_fields(found) | {jobs.AT_END: found.get(jobs.AT_END)}
+        run.blocks.enter_context(use_session(jobs.arrive(arrivals, fields)))
+    return job
+
+
+def _dump_result(
+    _: object, original: Hook, *rest: Any, serializer: Any = None, **options: Any
+) -> Any:
+    fields = {jobs.AT_END: jobs.end_to_send(blocks_loop=False)}
+    return original(*rest, serializer=_adding(fields, serializer), **options)
+
+
+async def _finish_job(
+    _: object, original: Hook, worker: Any, job_id: str, finish: object, *rest: Any, **options: Any
+) -> Any:
+    with jobs.bookkeeping():
+        if not finish and (run := _run.get()) is not None and run.data is not None:
+            await _keep_end(worker, job_id, run.data)
+        return await original(worker, job_id, finish, *rest, **options)
+
+
+async def _keep_end(worker: Any, job_id: str, data: bytes) -> None:
+    """Adds the end of this run to a job that will run again. arq leaves the job as it is."""
+    key = sys.modules["arq.constants"].job_key_prefix + job_id
+    add = _adding({jobs.AT_END: jobs.end_to_send(blocks_loop=False)}, worker.job_serializer)
+    try:
+        content = _or_default(worker.job_deserializer, "loads")(data)  # with unchanged arguments
+        await worker.pool.set(key, add(content), xx=True, keepttl=True)
+    except Exception:  # noqa: BLE001 - any serializer, or Redis
+        jobs.report_lost_end()
+
+
+def _load_result(_: object, original: Hook, data: bytes, *, deserializer: Any = None) -> Any:
+    found: dict[str, Any] = {}
+    result = original(data, deserializer=_reading(found, deserializer))
+    jobs.learn_end(found.get("id"), found.get(jobs.AT_END))
+    return result
+
+
+async def _get_status(_: object, original: Hook, job: Any) -> Any:
+    status = await original(job)
+    if status == "complete":
+        try:
+            is_learned = await job.result_info() is not None
+        except Exception:  # noqa: BLE001 - the application has not asked for the result
+            is_learned = False
+        if not is_learned:
+            jobs.learn_end(job.job_id, None)
+    return status
+
+
+SENDER = Library(
+    "0.26",
+    {
+        "arq.connections:ArqRedis.enqueue_job": _enqueue,
+        "arq.connections:serialize_job": _dump_job,
+        "arq.jobs:deserialize_result": _load_result,
+        "arq.jobs:Job.status": _get_status,
+    },
+)
+RECEIVER = Library(
+    "0.26",
+    {
+        "arq.worker:Worker.run_job": Always(_run_job),
+        "arq.worker:deserialize_job_raw": Always(_load_job),
+        "arq.worker:serialize_result": _dump_result,
+        "arq.worker:Worker.finish_job": _finish_job,
+    },
+)

@@ -1,0 +1,152 @@
+"""Celery: the context travels in a header of the message, and returns in a field of the result.
+
+Every way of sending a task ends in `Producer.publish`. The worker sends retries, replacements,
+callbacks and the rest of a chain while it traces the task, so they inherit the task's writes.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from functools import wraps
+from inspect import signature
+from typing import Any
+
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.tasks import jobs
+
+
+def _publish(
+    _: object, original: Hook, producer: object, body: Any, *rest: Any, **options: Any
+) -> Any:
+    headers = options.get("headers") or {}
+    # Version 1 of Celery's protocol describes a task in the body, and version 2 in the headers.
+    if any(isinstance(part, Mapping) and {"task", "id"} <= part.keys() for part in (headers, body)):
+        task = sys.modules["celery"].current_task if "celery" in sys.modules else None
+        if task and _has_results(task.backend) and not _keeps_fields(task.backend):
+            jobs.confirm_own_writes()  # The next task of a chain may end before this one.
+        options["headers"] = jobs.with_context(headers)
+    with jobs.bookkeeping():
+        return original(producer, body, *rest, **options)
+
+
+def _has_results(backend: object) -> bool:
+    return type(backend).__name__ != "DisabledBackend"
+
+
+def _keeps_fields(backend: object) -> bool:
+    kinds = {kind.__name__ for kind in type(backend).__mro__}
+    return not kinds.isdisjoint({"BaseKeyValueStoreBackend", "RPCBackend"})
+
+
+def _has_ended(meta: object) -> bool:
+    return isinstance(meta, Mapping) and meta.get("status") in {"SUCCESS", "FAILURE"}
+
+
+def _get_result(_: object, original: Hook, result: Any, *arguments: Any, **options: Any) -> Any:
+    try:
+        return original(result, *arguments, **options)
+    finally:
+        if _has_ended(meta := result._cache):  # noqa: SLF001 - a public one would ask the backend
+            jobs.learn_end(result.id, meta.get(jobs.AT_END))
+
+
+def _get_results(_: object, original: Hook, *arguments: Any, **options: Any) -> Iterator[Any]:
+    for task_id, meta in original(*arguments, **options):
+        if _has_ended(meta):
+            jobs.learn_end(task_id, meta.get(jobs.AT_END))
+        yield task_id, meta
+
+
+def _get_part_of_chord(
+    _: object, original: Hook, backend: Any, part: Any, decode: Hook, *rest: Any, **options: Any
+) -> Any:
+    """In Redis, a chord has a list with only the values of its tasks."""
+    task_id = decode(part)[1]
+    with jobs.bookkeeping():
+        jobs.learn_end(task_id, backend.get_task_meta(task_id).get(jobs.AT_END))
+    return original(backend, part, decode, *rest, **options)
+
+
+def _fail_chord(_: object, original: Hook, backend: object, *arguments: Any, **options: Any) -> Any:
+    """Celery stops reading the results of a chord at the first failure, so ends are missing."""
+    jobs.learn_end("the rest of a chord", None)
+    return original(backend, *arguments, **options)
+
+
+def _describe_result(
+    _: object, original: Hook, backend: object, *arguments: Any, **options: Any
+) -> Any:
+    meta = original(backend, *arguments, **options)
+    if _has_ended(meta) and _keeps_fields(backend):
+        meta[jobs.AT_END] = jobs.end_to_send()
+    return meta
+
+
+def _build_tracer(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+    """Wraps the function that runs a task with its signals, and sends the tasks that follow it."""
+    trace = original(*arguments, **options)
+    if options.get("eager"):  # It runs within its caller.
+        return trace
+
+    @wraps(trace)
+    def trace_in_request(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        with use_session(jobs.arrive(arrivals, _headers(request))):
+            return trace(uuid, args, kwargs, request)
+
+    return trace_in_request
+
+
+def _headers(request: object) -> jobs.Fields:
+    """Version 2 of the protocol has the headers in the request, and version 1 in a field of it."""
+    if not isinstance(request, Mapping):
+        return {}
+    inner = request.get("headers")
+    return {**request, **jobs.own_fields(inner)} if isinstance(inner, Mapping) else request
+
+
+def _report_end(_: object, original: Hook, backend: object, *arguments: Any, **options: Any) -> Any:
+    if _has_results(backend):
+        jobs.confirm_own_writes()
+    with jobs.bookkeeping():
+        return original(backend, *arguments, **options)
+
+
+def _report_failure(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
+    """The main process reports a task that was killed or rejected, and calls its `link_error`."""
+    if current_session() is not None:
+        return _report_end(arrivals, original, *arguments, **options)
+    request = signature(original).bind(*arguments, **options).arguments.get("request")
+    fields = jobs.own_fields(getattr(request, "headers", None) or {})
+    if not (fields and (getattr(request, "errbacks", None) or getattr(request, "chord", None))):
+        return original(*arguments, **options)
+    with use_session(jobs.arrive(arrivals, fields, after=[None])), jobs.bookkeeping():
+        return original(*arguments, **options)
+
+
+SENDER = Library(
+    "5.3",
+    {
+        "kombu.messaging:Producer.publish": _publish,
+        "celery.result:AsyncResult.get": _get_result,
+        "celery.result:AsyncResult.wait": _get_result,
+        "celery.result:AsyncResult._get_task_meta": _get_result,
+        "celery.result:ResultSet.iter_native": _get_results,
+        "celery.backends.redis:RedisBackend._unpack_chord_result": _get_part_of_chord,
+        "celery.backends.base:Backend.chord_error_from_stack": _fail_chord,
+    },
+)
+RECEIVER = Library(
+    "5.3",
+    {
+        "celery.app.trace:build_tracer": Always(_build_tracer),
+        "celery.backends.base:Backend.mark_as_done": _report_end,
+        "celery.backends.base:Backend.mark_as_failure": Always(_report_failure),
+        "celery.backends.base:Backend.mark_as_revoked": Always(_report_failure),
+        "celery.backends.base:Backend.store_result": jobs.as_bookkeeping,
+        "celery.backends.base:Backend._call_task_errbacks": jobs.as_application,
+        "celery.backends.base:Backend._get_result_meta": _describe_result,
+    },
+)

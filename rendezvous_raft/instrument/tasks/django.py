@@ -1,0 +1,159 @@
+"""Django's tasks, in Django 6 and in the package django-tasks: the backend decides.
+
+The framework has no place for a context. Backends on top of RQ, Huey or Celery use that of their
+queue. For django-tasks-db, the context travels and returns in the JSON column `args_kwargs`, of
+which a worker reads only `args` and `kwargs`. Any other backend gets a warning.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from importlib import import_module
+from typing import Any
+
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.queues import warn_not_covered
+from rendezvous_raft.instrument.tasks import jobs
+
+_KNOWN_BACKENDS = (
+    "django.tasks.backends.dummy",
+    "django.tasks.backends.immediate",
+    "django_tasks.backends.dummy",
+    "django_tasks.backends.immediate",
+    "django_tasks_db.",
+    "django_tasks_rq.",
+    "huey.",
+)
+"""How the modules of backends begin that run a task within its caller or never, or are covered."""
+
+_is_sending: ContextVar[bool] = ContextVar("rendezvous_django_sending", default=False)
+
+
+@contextmanager
+def _checking_backend(task: Any) -> Generator[None]:
+    """Warns if a backend has sent a task, and no queue below it has taken the context."""
+    session = current_session()
+    exports = session and session.exports
+    yield
+    kind = type(task.get_backend())
+    is_known = any(one.__module__.startswith(_KNOWN_BACKENDS) for one in kind.__mro__)
+    if not is_known and session is not None and session.exports == exports:
+        warn_not_covered(f"the task backend {kind.__module__}.{kind.__name__}")
+
+
+def _enqueue(_: object, original: Hook, task: object, /, *arguments: Any, **options: Any) -> Any:
+    with _checking_backend(task):
+        return original(task, *arguments, **options)
+
+
+async def _enqueue_async(
+    _: object, original: Hook, task: object, /, *arguments: Any, **options: Any
+) -> Any:
+    with _checking_backend(task):
+        return await original(task, *arguments, **options)
+
+
+@contextmanager
+def _adding_context() -> Generator[None]:
+    model = import_module("django_tasks_db.models").DBTaskResult
+    signals = sys.modules["django.db.models.signals"]
+    signals.pre_save.connect(_before_insert, sender=model)  # Django ignores a repetition.
+    signals.post_save.connect(_after_insert, sender=model)
+    token = _is_sending.set(True)
+    try:
+        yield
+    finally:
+        _is_sending.reset(token)
+
+
+def _insert(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    with _adding_context():
+        return original(*arguments, **options)
+
+
+async def _insert_async(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    with _adding_context():
+        return await original(*arguments, **options)
+
+
+def _before_insert(instance: Any, **_: object) -> None:
+    if _is_sending.get():
+        instance.args_kwargs = jobs.with_context(instance.args_kwargs)
+
+
+def _after_insert(instance: Any, using: str, **_: object) -> None:
+    """A task runs after the commit of its row, and so also needs later writes of the transaction.
+
+    If the row is the first write of the transaction, only now does the context name its marker.
+    """
+    if _is_sending.get() and not sys.modules["django.db"].connections[using].get_autocommit():
+        content = jobs.with_context(instance.args_kwargs)
+        if content != instance.args_kwargs:
+            _update(instance, content)
+
+
+def _update(row: Any, content: jobs.Fields) -> None:
+    database = sys.modules["django.db"].router.db_for_write(type(row), instance=row)
+    type(row).objects.using(database).filter(pk=row.pk).update(args_kwargs=content)
+    row.args_kwargs = content
+
+
+def _fields(row: Any) -> dict[str, Any]:
+    content = row.args_kwargs if isinstance(row.args_kwargs, dict) else {}
+    return jobs.own_fields(content) | {jobs.AT_END: content.get(jobs.AT_END)}
+
+
+def _run_task(arrivals: Arrivals, original: Hook, worker: object, db_task_result: Any) -> Any:
+    with use_session(jobs.arrive(arrivals, _fields(db_task_result))):
+        return original(worker, db_task_result)
+
+
+def _report_end(_: object, original: Hook, row: Any, *arguments: Any, **options: Any) -> Any:
+    with jobs.bookkeeping():
+        try:
+            _update(row, {**row.args_kwargs, jobs.AT_END: jobs.end_to_send()})
+        except (TypeError, sys.modules["django.db"].Error):
+            jobs.report_lost_end()
+        return original(row, *arguments, **options)
+
+
+def _learn(result: Any) -> Any:
+    if result.is_finished:
+        jobs.learn_end(result.id, _fields(result.db_result)[jobs.AT_END])
+    return result
+
+
+def _get_result(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    return _learn(original(*arguments, **options))
+
+
+async def _get_result_async(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    return _learn(await original(*arguments, **options))
+
+
+SENDER = Library(
+    "0.12",
+    {
+        "django.tasks.base:Task.enqueue": _enqueue,
+        "django.tasks.base:Task.aenqueue": _enqueue_async,
+        "django_tasks.base:Task.enqueue": _enqueue,
+        "django_tasks.base:Task.aenqueue": _enqueue_async,
+        "django_tasks_db.backend:DatabaseBackend.enqueue": _insert,
+        "django_tasks_db.backend:DatabaseBackend.aenqueue": _insert_async,
+        "django_tasks_db.backend:DatabaseBackend.get_result": _get_result,
+        "django_tasks_db.backend:DatabaseBackend.aget_result": _get_result_async,
+    },
+)
+RECEIVER = Library(
+    "0.12",
+    {
+        "django_tasks_db.management.commands.db_worker:Worker.run_task": Always(_run_task),
+        "django_tasks_db.models:DBTaskResult.set_successful": _report_end,
+        "django_tasks_db.models:DBTaskResult.set_failed": _report_end,
+    },
+)

@@ -1,0 +1,172 @@
+"""Dramatiq: the context travels in the options of the message, and returns as a second result.
+
+The request of a task has to surround all middleware, because middleware sends the retries, the
+callbacks and the rest of a pipeline. A place in the list of middleware cannot ensure that, since
+the application owns the list. So the hooks sit on the two methods that call the list.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any
+from uuid import NAMESPACE_URL, uuid5
+
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.tasks import jobs
+
+_SETTLED = ("ack", "nack")
+"""The signals that end the work on a message."""
+
+_task: ContextVar[ExitStack | None] = ContextVar("rendezvous_dramatiq_task", default=None)
+"""Ends the request of the message that this thread works on."""
+_is_nested: ContextVar[bool] = ContextVar("rendezvous_dramatiq_nested", default=False)
+"""Whether an outer hook sees to the end of the result at hand."""
+
+
+def _encode(_: object, original: Hook, message: Any) -> Any:
+    """Encodes a copy, because the application may send its message again in another request."""
+    return original(replace(message, options=jobs.with_context(message.options)))
+
+
+def _before(
+    arrivals: Arrivals, original: Hook, broker: object, signal: str, *rest: Any, **options: Any
+) -> Any:
+    if signal == "process_message":
+        _end_task()  # if an error has kept the last message from being settled
+        if current_session() is None:  # An eager broker runs a task within its caller.
+            _task.set(task := ExitStack())
+            task.enter_context(use_session(jobs.arrive(arrivals, jobs.own_fields(rest[0].options))))
+    original(broker, signal, *rest, **options)
+    if signal in _SETTLED and (settled := _task.get()) is not None:
+        settled.enter_context(jobs.bookkeeping())
+
+
+def _after(
+    _: object, original: Hook, broker: object, signal: str, *rest: Any, **options: Any
+) -> Any:
+    try:
+        return original(broker, signal, *rest, **options)
+    finally:
+        if signal in _SETTLED:
+            _end_task()
+
+
+def _end_task() -> None:
+    if (task := _task.get()) is not None:
+        _task.set(None)
+        task.close()
+
+
+def _end_of(message: Any) -> Any:
+    """Returns the message under which a backend keeps an end. Some backends need a UUID."""
+    return message.copy(message_id=str(uuid5(NAMESPACE_URL, f"{jobs.AT_END}:{message.message_id}")))
+
+
+def _store(
+    _: object, original: Hook, backend: Any, message: Any, *rest: Any, **options: Any
+) -> Any:
+    """Stores the end first, so that whoever finds the result also finds the end."""
+    with jobs.bookkeeping():
+        if not _is_nested.get():
+            token = _is_nested.set(True)
+            try:
+                ttl_ms = options["ttl"] if "ttl" in options else rest[-1]
+                backend.store_result(_end_of(message), jobs.end_to_send(), ttl_ms)
+            except Exception:  # noqa: BLE001 - any backend
+                jobs.confirm_own_writes()
+                jobs.report_lost_end()
+            finally:
+                _is_nested.reset(token)
+        return original(backend, message, *rest, **options)
+
+
+def _get_result(_: object, original: Hook, backend: Any, message: Any, **options: Any) -> Any:
+    return _get(lambda one, **given: original(backend, one, **given), message, options)
+
+
+def _get_own_result(_: object, original: Hook, message: Any, **options: Any) -> Any:
+    """Covers the backends of other packages."""
+    return _get(original, message, options)
+
+
+def _get(get: Hook, message: Any, options: dict[str, Any]) -> Any:
+    if _is_nested.get():
+        return get(message, **options)
+    token, has_ended = _is_nested.set(True), False
+    with jobs.bookkeeping():
+        try:
+            result = get(message, **options)
+            has_ended = True
+        except sys.modules["dramatiq.results"].ResultFailure:
+            has_ended = True
+            raise
+        finally:
+            if has_ended:
+                jobs.learn_end(message.message_id, _find_end(get, message, options))
+            _is_nested.reset(token)
+    return result
+
+
+def _find_end(get: Hook, message: Any, options: dict[str, Any]) -> object:
+    try:
+        return get(_end_of(message), **{**options, "block": False})
+    except Exception:  # noqa: BLE001 - any backend; `learn_end` accounts for a missing end
+        return None
+
+
+def _wait_at_barrier(_: object, original: Hook, barrier: Any, **options: Any) -> Any:
+    """The last task of a group passes the barrier and sends the callbacks, which need all ends."""
+    key = f"{barrier.key}@{jobs.AT_END}"
+    with jobs.bookkeeping():
+        is_left = _leave_end(barrier, key)
+        has_passed = original(barrier, **options)
+        for text in (_ends_at(barrier, key) if is_left else [None]) if has_passed else ():
+            jobs.learn_end(key, text)
+    return has_passed
+
+
+def _leave_end(barrier: Any, key: str) -> bool:
+    """Returns False if the backend cannot keep the end. Its own methods store only numbers."""
+    if hasattr(store := getattr(barrier.backend, "client", None), "rpush"):
+        try:
+            store.pipeline().rpush(key, jobs.end_to_send()).pexpire(key, barrier.ttl).execute()
+        except sys.modules["redis"].RedisError:
+            jobs.report_lost_end()
+        else:
+            return True
+    jobs.confirm_own_writes()
+    return False
+
+
+def _ends_at(barrier: Any, key: str) -> list[object]:
+    try:
+        return list(barrier.backend.client.lrange(key, 0, -1))
+    except sys.modules["redis"].RedisError:
+        return [None]
+
+
+SENDER = Library(
+    "1.17",
+    {
+        "dramatiq.message:Message.encode": _encode,
+        "dramatiq.message:Message.get_result": _get_own_result,
+        "dramatiq.results.backend:ResultBackend.get_result": _get_result,
+        "dramatiq.results.backends.redis:RedisBackend.get_result": _get_result,
+        "dramatiq.rate_limits.barrier:Barrier.wait": _wait_at_barrier,
+    },
+)
+RECEIVER = Library(
+    "1.17",
+    {
+        "dramatiq.broker:Broker.emit_before": Always(_before),
+        "dramatiq.broker:Broker.emit_after": Always(_after),
+        "dramatiq.brokers.redis:RedisBroker.enqueue": jobs.as_bookkeeping,
+        "dramatiq.results.backend:ResultBackend.store_result": _store,
+        "dramatiq.results.backend:ResultBackend.store_exception": _store,
+    },
+)

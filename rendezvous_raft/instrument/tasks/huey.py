@@ -1,0 +1,151 @@
+"""Huey: the context travels behind the pickled task, and returns behind the pickled result.
+
+A message of Huey is a tuple without a spare field, and its keyword arguments reach the function.
+But unpickling ignores the bytes after the object, so a worker without Rendezvous still runs the
+task. Signatures and compression cover these bytes too. No key is added to the storage.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from rendezvous_raft.context import use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.queues import warn_not_covered
+from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.propagation.messages import parse_json
+
+_SEPARATOR = b"\nrendezvous:"
+"""Our fields follow it, as JSON. They end with a brace, and a pickle ends with a full stop."""
+_STORED = "_rendezvous_fields"
+"""The attribute of a task or a result that Huey has loaded, with our fields."""
+
+_outgoing: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_out", default=None)
+"""The fields for the next object that the serializer writes. It takes them out."""
+_incoming: ContextVar[list[jobs.Fields] | None] = ContextVar("rendezvous_huey_in", default=None)
+"""The fields of each object that the serializer has read."""
+
+
+@contextmanager
+def _passing(
+    way: ContextVar[list[jobs.Fields] | None], *fields: jobs.Fields
+) -> Generator[list[jobs.Fields]]:
+    """Exchanges fields with the hooks of the serializer, which do not know what they work on."""
+    passed = list(fields)
+    token = way.set(passed)
+    try:
+        yield passed
+    finally:
+        way.reset(token)
+
+
+def _serialize(_: object, original: Hook, serializer: object, data: object) -> Any:
+    passed = _outgoing.get()
+    fields = passed.pop() if passed else None
+    pickled = original(serializer, data)
+    return pickled + _SEPARATOR + json.dumps(fields).encode() if fields else pickled
+
+
+def _deserialize(_: object, original: Hook, serializer: object, data: Any) -> Any:
+    value = original(serializer, data)
+    if (passed := _incoming.get()) is not None:
+        fields: object = {}
+        if data[-1:] != b"." and _SEPARATOR in (content := bytes(data)):
+            fields = parse_json(content.rpartition(_SEPARATOR)[2])
+        passed.append(fields if isinstance(fields, dict) else {jobs.CONTEXT: "damaged"})
+    return value
+
+
+def _dump_task(_: object, original: Hook, huey: Any, task: object) -> Any:
+    """The scheduler sends a task again outside of a request. It then keeps its fields."""
+    fields = jobs.fields_to_send(getattr(task, _STORED, None))
+    with _passing(_outgoing, fields) as left:
+        data = original(huey, task)
+    if fields and left:
+        warn_not_covered(f"Huey's serializer {type(huey.serializer).__name__}")
+    return data
+
+
+def _load_task(_: object, original: Hook, huey: object, data: object) -> Any:
+    with _passing(_incoming) as found:
+        task = original(huey, data)
+    if not hasattr(task, _STORED):  # Both the sender's and the receiver's rule have this hook.
+        setattr(task, _STORED, jobs.own_fields(found[-1]) if found else {})
+    return task
+
+
+def _execute(
+    arrivals: Arrivals, original: Hook, huey: object, task: Any, *rest: Any, **options: Any
+) -> Any:
+    """Runs a task with its signals, and sends its retry or the tasks that follow it."""
+    if not hasattr(task, _STORED):  # In immediate mode, it runs within its caller.
+        return original(huey, task, *rest, **options)
+    # Each task has a class of its own, so there is no common method to replace.
+    task.execute = partial(jobs.as_application, None, task.execute)
+    try:
+        with use_session(jobs.arrive(arrivals, getattr(task, _STORED))), jobs.bookkeeping():
+            return original(huey, task, *rest, **options)
+    finally:
+        del task.execute
+
+
+def _put_result(_: object, original: Hook, *arguments: Any, **options: Any) -> Any:
+    with _passing(_outgoing, {jobs.AT_END: jobs.end_to_send()}) as left, jobs.bookkeeping():
+        answer = original(*arguments, **options)
+    if left:
+        jobs.report_lost_end()
+    return answer
+
+
+def _get_result(_: object, original: Hook, result: Any, *arguments: Any, **options: Any) -> Any:
+    """A result keeps its value, because reading it removes it from the storage."""
+    with _passing(_incoming) as found, jobs.bookkeeping():
+        value = original(result, *arguments, **options)
+    if found:
+        setattr(result, _STORED, found[-1])
+    if hasattr(result, _STORED):
+        jobs.learn_end(result.id, getattr(result, _STORED).get(jobs.AT_END))
+    return value
+
+
+def _get(_: object, original: Hook, huey: object, key: object, *rest: Any, **options: Any) -> Any:
+    """Reads a result of a chord or of Django's tasks, or a value of the application."""
+    with _passing(_incoming) as found:
+        value = original(huey, key, *rest, **options)
+    end = found[-1].get(jobs.AT_END) if found else None
+    if end is not None or str(key).startswith("chord:"):
+        jobs.learn_end(key, end)
+    return value
+
+
+_SERIALIZER: dict[str, Hook] = {
+    "huey.serializer:Serializer._serialize": Always(_serialize),
+    "huey.serializer:Serializer._deserialize": Always(_deserialize),
+    "huey.api:Huey.deserialize_task": Always(_load_task),
+}
+SENDER = Library(
+    "2.5",
+    {
+        **_SERIALIZER,
+        "huey.api:Huey.serialize_task": Always(_dump_task),
+        "huey.api:Huey.get": _get,
+        "huey.api:Result._get": Always(_get_result),
+    },
+)
+RECEIVER = Library(
+    "2.5",
+    {
+        **_SERIALIZER,
+        "huey.api:Huey.execute": Always(_execute),
+        "huey.api:Huey.put_result": _put_result,
+        "huey.api:Huey._run_pre_execute": Always(jobs.as_application),
+        "huey.api:Huey._run_post_execute": Always(jobs.as_application),
+        "huey.signals:Signal.send": Always(jobs.as_application),
+    },
+)

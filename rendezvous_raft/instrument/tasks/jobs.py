@@ -1,0 +1,211 @@
+"""The steps that all task queues share.
+
+| step | who | function |
+|---|---|---|
+| a task leaves with the context | the sender | `fields_to_send` |
+| the task runs in that request | the worker | `arrive` |
+| its result leaves with the context at its end | the worker | `end_to_send` |
+| a request learns of the task's writes | whoever sees the result | `learn_end` |
+
+Some stores of results have no room for a context. There a task confirms its registrations before it
+reports its end. Whoever finds a result without a context forgets their revision, so that their next
+wait asks the leader. Without a cluster, this is counted.
+
+A queue may keep its own data in a datastore with a rule. If a read of that data failed for lack of
+evidence, the queue would lose a task or its result. So the queue's calls run within `bookkeeping`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.context import CONTEXT_HEADER_JMS, RendezvousContext, Session, current_session
+from rendezvous_raft.context.lineage import UNREPORTED, Lineage
+from rendezvous_raft.context.session import EARLIER_PATIENCE_S
+from rendezvous_raft.context.value import has_writes
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Hook, is_standalone
+from rendezvous_raft.propagation.calls import context_to_send, report_drop, wait_until
+from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
+
+RESULT_DELAY_S_MAX = 2.0
+"""How long a task waits for its registrations before it reports its end."""
+MARKERS_BYTES_MAX = 100_000
+"""Room in `ALL_MARKERS`, for about 2,500 markers. A frame of RabbitMQ has 128 KiB."""
+CONTEXT = CONTEXT_HEADER_JMS
+"""The field of a task with the context of its sender."""
+ALL_MARKERS = "rendezvous_markers"
+"""The field of a task with more markers than fit into a context, such as a chord's callback."""
+AT_END = "rendezvous_end"
+"""The field of a result, or of a task that has run, with the context at the end of the task."""
+
+Fields = Mapping[str, Any]
+
+_learned: WeakKeyDictionary[Session, set[int]] = WeakKeyDictionary()
+"""For each request, a hash of each end that it knows. An application may ask for one repeatedly."""
+_application_suppresses: ContextVar[bool | None] = ContextVar("rendezvous_outer", default=None)
+"""Within `bookkeeping`: whether a `suppress` block of the application surrounds it."""
+
+
+def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) -> dict[str, str]:
+    """Returns our fields for a task that leaves now.
+
+    Args:
+        previous: The fields of a task that is sent again. If another request has sent it before,
+            the task waits for the writes of both.
+        blocks_loop: See `context_with_room`.
+    """
+    session, kept = current_session(), own_fields(previous or {})
+    other = _context_in(kept)
+    if session is None:
+        return kept
+    if other is not None and other.request_id == session.request_id:
+        other = None
+    if other is not None and not (session.markers or session.unnamed):
+        return kept
+    context = context_to_send(blocks_loop=blocks_loop)
+    assert context is not None  # noqa: S101 - there is a request
+    if other is not None and (markers := _markers_of_other(other)):
+        own = context.lineage or Lineage(unnamed=session.unnamed)
+        context = replace(context, lineage=Lineage.union([markers, own]))
+    fields = {CONTEXT: context.encode()}
+    sent = RendezvousContext.decode(fields[CONTEXT])
+    lineage = context.lineage
+    if lineage and sent and len((sent.lineage or Lineage()).markers) < len(lineage.markers):
+        fields[ALL_MARKERS] = lineage.encode(MARKERS_BYTES_MAX)
+    return fields
+
+
+def with_context(carrier: Fields, *, blocks_loop: bool = True) -> dict[str, Any]:
+    """Returns the headers or options of a task that leaves now, with our fields among them."""
+    others = {name: value for name, value in carrier.items() if name != ALL_MARKERS}
+    return others | fields_to_send(carrier, blocks_loop=blocks_loop)
+
+
+def own_fields(carrier: Fields) -> dict[str, Any]:
+    """Returns those fields of a task that `fields_to_send` has made."""
+    return {name: carrier[name] for name in (CONTEXT, ALL_MARKERS) if name in carrier}
+
+
+def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> Session | None:
+    """Returns the request of a task. Never raises for what the fields contain.
+
+    Args:
+        arrivals: Decides about a task without a readable context.
+        fields: The task's fields. With `AT_END`, it has run before, and needs its own writes.
+        after: The context at the end of each task that it depends on. None: it is not known.
+    """
+    context = _context_in(fields) if fields.get(ALL_MARKERS) else None
+    session = Session(context) if context else arrivals.of_message(fields)
+    for text in (*after, *filter(None, [fields.get(AT_END)])):
+        end = RendezvousContext.decode(text)
+        if session is None:
+            session = end and Session(end)
+        elif end is None or end.request_id == session.request_id:
+            _learn(session, end)
+        elif markers := _markers_of_other(end):
+            session.learn(RendezvousContext(session.request_id, lineage=markers))
+    return session
+
+
+def end_to_send(*, blocks_loop: bool = True) -> str | None:
+    """Returns the context for the result of the current task. None: it has no request."""
+    context = context_to_send(blocks_loop=blocks_loop)
+    return context and context.encode()
+
+
+def confirm_own_writes() -> None:
+    """Waits briefly until the cluster knows the writes of the current task."""
+    session = current_session()
+    if session and not wait_until(lambda: not session.is_registering, RESULT_DELAY_S_MAX):
+        report_lost_end()
+
+
+def report_lost_end() -> None:
+    """Counts a task whose writes nobody may learn of. This must not replace its outcome."""
+    report_drop("message", "unconfirmed_result")
+
+
+def learn_end(task_id: object, text: object) -> None:
+    """Makes the current request wait for the writes of a task that has ended.
+
+    Args:
+        task_id: Tells the task from others.
+        text: The result of `end_to_send` in the worker. None: it is not known.
+    """
+    if (session := current_session()) is not None:
+        known, end = _learned.setdefault(session, set()), hash(f"{task_id} {text}")
+        if end not in known:
+            known.add(end)
+            _learn(session, RendezvousContext.decode(text))
+
+
+@contextmanager
+def bookkeeping() -> Generator[None]:
+    """Turns the instrumentation of datastores off while a queue works on its own data."""
+    outer = _application_suppresses.get()
+    token = _application_suppresses.set(is_suppressed() if outer is None else outer)
+    try:
+        with suppress():
+            yield
+    finally:
+        _application_suppresses.reset(token)
+
+
+def as_bookkeeping(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """The hook for a function in which a queue works on its own data."""
+    with bookkeeping():
+        return original(*arguments, **options)
+
+
+def as_application(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    """The hook for a function that runs code of the application, even within `bookkeeping`."""
+    outer = _application_suppresses.get()
+    if outer is None:
+        return original(*arguments, **options)
+    ours, theirs = _application_suppresses.set(None), suppressed.set(outer)
+    try:
+        return original(*arguments, **options)
+    finally:
+        suppressed.reset(theirs)
+        _application_suppresses.reset(ours)
+
+
+def _context_in(fields: Fields) -> RendezvousContext | None:
+    context, text = RendezvousContext.decode(fields.get(CONTEXT)), fields.get(ALL_MARKERS)
+    if context is not None and isinstance(text, str) and (lineage := Lineage.decode(text)):
+        return replace(context, lineage=lineage)
+    return context
+
+
+def _markers_of_other(context: RendezvousContext) -> Lineage | None:
+    """Returns what a request can take over from another. Only markers belong to no request."""
+    other = Session(context)
+    if other.unnamed:
+        report_drop("message", "several_requests")
+    return Lineage(tuple(other.markers.items())) if other.markers else None
+
+
+def _learn(session: Session, end: RendezvousContext | None) -> None:
+    if end is None:
+        if not session.is_private:  # or it asks for the task of another request
+            session.forget_revision()
+            if is_standalone():
+                evidence.count(evidence.Reason.NO_CONTEXT)
+    elif end.request_id == session.request_id:
+        if end.lineage or has_writes(end):
+            session.learn(end)
+        if end.lineage and UNREPORTED in end.lineage.unnamed:
+            session.forget_revision()
+    elif end.lineage and end.lineage.markers:  # as when a page polls for a result
+        earlier = session.earlier
+        session.follow(
+            [*(earlier.sessions if earlier else ()), Session.finished(end)],
+            patience_s=earlier.patience_s if earlier else EARLIER_PATIENCE_S,
+        )

@@ -1,0 +1,162 @@
+"""RQ: the context travels and returns in fields of the job's hash. `meta` is the application's.
+
+RQ repeats a job by queueing the same hash again. So a job that finds its own end there has run
+before, and also waits for the writes of that run.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib.metadata import distributions
+from typing import Any
+
+from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.tasks import jobs
+
+_AFTER = "rendezvous_after:"
+"""Followed by the id of a dependency: the field of a job with the context at the end of that."""
+_CREATED = "rendezvous_created_at"
+"""The field that says to which job ours belong. A new job with the same id inherits the hash."""
+_STORED = "_rendezvous_fields"
+"""The attribute of a job that RQ has loaded, with our fields of its hash."""
+_SENT = "_rendezvous_sent"
+"""The attribute of a job that this process has created, with the fields that it has stored."""
+_SESSION = "_rendezvous_session"
+"""The attribute of a job that has run, with its request."""
+_WAITING = ("queued", "scheduled", "deferred", "rate_limited")
+_ENDED = ("finished", "failed", "stopped")
+
+
+def _dump_job(_: object, original: Hook, job: Any, *arguments: Any, **options: Any) -> Any:
+    """Adds the context to a job that is new, or that a request queues again."""
+    content = original(job, *arguments, **options)
+    previous = getattr(job, _STORED, getattr(job, _SENT, None))
+    if previous is not None and content.get("status") not in _WAITING:
+        return content
+    # RQ only ever adds to a hash, so empty values have to replace older ones.
+    fields = {jobs.ALL_MARKERS: "", **jobs.fields_to_send(previous)}
+    fields[_CREATED] = content["created_at"]
+    if previous is None:
+        fields[jobs.AT_END] = ""
+    setattr(job, _STORED if hasattr(job, _STORED) else _SENT, {**(previous or {}), **fields})
+    return {**content, **fields}
+
+
+def _restore_job(_: object, original: Hook, job: object, raw_data: Any) -> Any:
+    fields = {
+        name: _text(value)
+        for key, value in raw_data.items()
+        if (name := _text(key)).startswith("rendezvous_") or name == "created_at"
+    }
+    created_at = fields.pop("created_at", None)
+    if fields.get(_CREATED, created_at) != created_at:
+        fields = {name: text for name, text in fields.items() if name.startswith(_AFTER)}
+    setattr(job, _STORED, fields)
+    return original(job, raw_data)
+
+
+def _text(value: object) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+
+
+def _perform(arrivals: Arrivals, original: Hook, job: Any, *arguments: Any, **options: Any) -> Any:
+    return _run(arrivals, job, lambda: original(job, *arguments, **options))
+
+
+def _call_back(
+    arrivals: Arrivals, original: Hook, job: Any, *arguments: Any, **options: Any
+) -> Any:
+    """Another process calls back for a job that was stopped or abandoned."""
+    return _run(arrivals, job, lambda: original(job, *arguments, **options), is_over=True)
+
+
+def _call_handlers(arrivals: Arrivals, original: Hook, worker: object, job: Any, *rest: Any) -> Any:
+    return _run(arrivals, job, lambda: original(worker, job, *rest), is_over=True)
+
+
+def _run(arrivals: Arrivals, job: Any, work: Callable[[], Any], *, is_over: bool = False) -> Any:
+    """Runs a job or one of its callbacks in the request of the job, and then stores its end."""
+    if not hasattr(job, _STORED):  # A synchronous queue runs it within its caller.
+        try:
+            return work()
+        finally:
+            _store_end(job)
+    if not hasattr(job, _SESSION):
+        fields = getattr(job, _STORED)
+        others = job._dependency_ids  # noqa: SLF001 - the public ones depend on the version
+        ends = [fields.get(_AFTER + one) or _end_of(job, one) for one in others]
+        if is_over:  # The process that knew what the job has written is gone.
+            ends.append(None)
+        setattr(job, _SESSION, jobs.arrive(arrivals, fields, after=ends))
+    with use_session(getattr(job, _SESSION)):
+        try:
+            return work()
+        finally:
+            jobs.confirm_own_writes()  # The process of a job ends without running `atexit`.
+            _store_end(job)
+
+
+def _store_end(job: Any) -> None:
+    """Stores the context in the job, and in its dependents, which may outlast it."""
+    text, store = jobs.end_to_send(), job.connection
+    if text is None or text == getattr(job, jobs.AT_END, None):
+        return
+    try:
+        with jobs.bookkeeping():
+            places = {job.key_for(one): _AFTER + job.id for one in job.dependent_ids}
+            for key, name in {job.key: jobs.AT_END, **places}.items():
+                if store.exists(key):
+                    store.hset(key, name, text)
+    except sys.modules["redis"].RedisError:
+        jobs.report_lost_end()
+    else:
+        setattr(job, jobs.AT_END, text)
+
+
+def _end_of(job: Any, job_id: str) -> object:
+    with jobs.bookkeeping():
+        return job.connection.hget(job.key_for(job_id), jobs.AT_END)
+
+
+def _ask_for_end(has_ended: Callable[[Any], object]) -> Hook:
+    """Returns the hook for a method of a job whose answer may say that the job has ended."""
+
+    def ask(_: object, original: Hook, job: Any, *arguments: Any, **options: Any) -> Any:
+        answer = original(job, *arguments, **options)
+        if has_ended(answer) and getattr(job, _SESSION, None) is not current_session():
+            jobs.learn_end(job.id, _end_of(job, job.id))
+        return answer
+
+    return ask
+
+
+def _place_of_callbacks() -> str:
+    is_old = any(one.version.startswith("2.") for one in distributions(name="rq"))
+    return "rq.job:Job." if is_old else "rq.callbacks:"
+
+
+_CALLBACKS = _place_of_callbacks()
+SENDER = Library(
+    "2.0",
+    {
+        "rq.job:Job.to_dict": _dump_job,
+        "rq.job:Job.restore": Always(_restore_job),
+        "rq.job:Job.get_status": _ask_for_end(lambda status: status in _ENDED),
+        "rq.job:Job.latest_result": _ask_for_end(lambda result: result is not None),
+        "rq.job:Job.results": _ask_for_end(bool),
+    },
+)
+RECEIVER = Library(
+    "2.0",
+    {
+        "rq.job:Job.restore": Always(_restore_job),
+        "rq.job:Job.perform": Always(_perform),
+        f"{_CALLBACKS}execute_success_callback": Always(_call_back),
+        f"{_CALLBACKS}execute_failure_callback": Always(_call_back),
+        f"{_CALLBACKS}execute_stopped_callback": Always(_call_back),
+        "rq.worker.base:BaseWorker.handle_exception": Always(_call_handlers),
+    },
+)
