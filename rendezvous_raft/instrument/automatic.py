@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, get_type_hints
 from rendezvous_raft import inputs
 from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument import queues
 from rendezvous_raft.instrument.imports import after_import
 
 if TYPE_CHECKING:  # it loads the client, which most processes do not need
@@ -45,7 +46,7 @@ RULES_FILE = "rendezvous-rules.toml"
 """The file of rules without this variable, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
 """The tables that a file has unless it has others of their names."""
-_QUEUES = ("aiokafka", "celery", "confluent_kafka.cimpl", "rq.job")
+_QUEUES = ("aiokafka", "confluent_kafka.cimpl", *queues.MODULES)
 INSTRUMENTORS = {
     **{
         kind: (one.instrumentor, list(one.instrumented))
@@ -123,6 +124,7 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             after_import(module, instrument)
         for module in () if "sqlalchemy" in tables else _OTHER_DRIVERS.get(name, ()):
             after_import(module, partial(_log.warning, _NOT_COVERED, name, module))
+    queues.warn_after_import(tables)
 
 
 def _cooperate_with_gevent() -> None:
