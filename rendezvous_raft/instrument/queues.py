@@ -17,14 +17,36 @@ from rendezvous_raft.instrument.imports import after_import
 
 COVERED = {
     "celery": ("celery",),
-    "rq": ("rq.job",),
+    "rq": ("rq",),
     "dramatiq": ("dramatiq",),
     "huey": ("huey",),
     "arq": ("arq",),
-    "django-tasks": ("django.tasks", "django_tasks", "django_tasks_db.backend"),
+    "django-tasks": ("django.tasks", "django_tasks"),
 }
 """The name of each queue in the rules, and the modules whose import shows that it is in use."""
-MODULES = tuple(module for modules in COVERED.values() for module in modules)
+MODULES = (
+    *("rq.callbacks", "rq.job", "rq.worker.base"),
+    *("dramatiq.broker", "dramatiq.brokers.redis", "dramatiq.message"),
+    *(
+        "dramatiq.rate_limits.barrier",
+        "dramatiq.results.backend",
+        "dramatiq.results.backends.redis",
+    ),
+    *("huey.api", "huey.serializer", "huey.signals"),
+    *("arq.connections", "arq.jobs", "arq.worker"),
+    *(
+        "django.tasks.base",
+        "django_tasks.base",
+        "django_tasks_db.backend",
+        "django_tasks_db.models",
+    ),
+    "django_tasks_db.management.commands.db_worker",
+)
+"""The modules with hooks, apart from Celery's. The import of each starts the instrumentors.
+
+Their packages would not do. A module that imports a driver starts the instrumentors before its own
+import has ended, and `after_import` waits for that end only if it knew of the module beforehand.
+"""
 NOT_COVERED = {
     "apscheduler": "apscheduler",
     "dbos": "dbos",
@@ -49,16 +71,18 @@ _log = logging.getLogger(__name__)
 def warn_after_import(tables: Mapping[str, object]) -> None:
     """Arranges one warning for each imported queue whose tasks get no context by these rules."""
     entries = tables.get("propagate")
-    sending = {
-        str(name)
-        for entry in (entries if isinstance(entries, list) else ())
-        for name in _clients(entry)
-    }
-    for name in COVERED.keys() - sending:
-        for module in COVERED[name]:
+    rules = entries if isinstance(entries, list) else ()
+    sending = {str(name) for rule in rules for name in _clients(rule)}
+    for name, modules in COVERED.items():
+        for module in () if name in sending else modules:
             after_import(module, partial(_warn_of_missing_rule, name))
     for name, module in NOT_COVERED.items():
         after_import(module, partial(_warn_if_installed, name))
+
+
+def installed(names: Iterable[str]) -> list[str]:
+    """Returns those of the packages that are installed. Imports none."""
+    return [name for name in names if any(distributions(name=name))]
 
 
 @cache
@@ -90,5 +114,5 @@ def _warn_of_missing_rule(name: str) -> None:
 
 
 def _warn_if_installed(name: str) -> None:
-    if any(distributions(name=name)):  # Otherwise the application has a module of that name.
+    if installed([name]):  # Otherwise the application has a module of that name.
         warn_not_covered(name)

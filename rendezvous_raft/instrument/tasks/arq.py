@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
-from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
@@ -42,12 +41,11 @@ def _adding(fields: jobs.Fields, serializer: Hook | None) -> Hook:
     serialize = _or_default(serializer, "dumps")
 
     def add(content: jobs.Fields) -> Any:
-        try:
+        with suppress(Exception):  # A serializer with a schema may refuse our fields.
             return serialize({**content, **fields})
-        except Exception:  # noqa: BLE001 - any serializer; one with a schema may refuse our fields
-            data = serialize(content)
-            warn_not_covered("this serializer of arq")
-            return data
+        data = serialize(content)
+        warn_not_covered("this serializer of arq")
+        return data
 
     return add
 
@@ -88,7 +86,7 @@ def _load_job(arrivals: Arrivals, original: Hook, data: bytes, *, deserializer: 
     if (run := _run.get()) is not None:
         run.data = data
         fields = jobs.own_fields(found) | {jobs.AT_END: found.get(jobs.AT_END)}
-        run.blocks.enter_context(use_session(jobs.arrive(arrivals, fields)))
+        run.blocks.enter_context(jobs.running(arrivals, fields))
     return job
 
 

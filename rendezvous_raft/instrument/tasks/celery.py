@@ -12,7 +12,7 @@ from functools import wraps
 from inspect import signature
 from typing import Any
 
-from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
@@ -93,7 +93,7 @@ def _build_tracer(arrivals: Arrivals, original: Hook, *arguments: Any, **options
 
     @wraps(trace)
     def trace_in_request(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        with use_session(jobs.arrive(arrivals, _headers(request))):
+        with jobs.running(arrivals, _headers(request)):
             return trace(uuid, args, kwargs, request)
 
     return trace_in_request
@@ -122,7 +122,7 @@ def _report_failure(arrivals: Arrivals, original: Hook, *arguments: Any, **optio
     fields = jobs.own_fields(getattr(request, "headers", None) or {})
     if not (fields and (getattr(request, "errbacks", None) or getattr(request, "chord", None))):
         return original(*arguments, **options)
-    with use_session(jobs.arrive(arrivals, fields, after=[None])), jobs.bookkeeping():
+    with jobs.running(arrivals, fields, after=[None]), jobs.bookkeeping():
         return original(*arguments, **options)
 
 

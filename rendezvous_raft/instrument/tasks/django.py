@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
-from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
@@ -109,7 +109,7 @@ def _fields(row: Any) -> dict[str, Any]:
 
 
 def _run_task(arrivals: Arrivals, original: Hook, worker: object, db_task_result: Any) -> Any:
-    with use_session(jobs.arrive(arrivals, _fields(db_task_result))):
+    with jobs.running(arrivals, _fields(db_task_result)):
         return original(worker, db_task_result)
 
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
-from rendezvous_raft.context import current_session, use_session
+from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
@@ -40,7 +40,7 @@ def _before(
         _end_task()  # if an error has kept the last message from being settled
         if current_session() is None:  # An eager broker runs a task within its caller.
             _task.set(task := ExitStack())
-            task.enter_context(use_session(jobs.arrive(arrivals, jobs.own_fields(rest[0].options))))
+            task.enter_context(jobs.running(arrivals, jobs.own_fields(rest[0].options)))
     original(broker, signal, *rest, **options)
     if signal in _SETTLED and (settled := _task.get()) is not None:
         settled.enter_context(jobs.bookkeeping())

@@ -14,7 +14,6 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
@@ -89,7 +88,7 @@ def _execute(
     # Each task has a class of its own, so there is no common method to replace.
     task.execute = partial(jobs.as_application, None, task.execute)
     try:
-        with use_session(jobs.arrive(arrivals, getattr(task, _STORED))), jobs.bookkeeping():
+        with jobs.running(arrivals, getattr(task, _STORED)), jobs.bookkeeping():
             return original(huey, task, *rest, **options)
     finally:
         del task.execute

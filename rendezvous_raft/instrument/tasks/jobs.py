@@ -3,7 +3,7 @@
 | step | who | function |
 |---|---|---|
 | a task leaves with the context | the sender | `fields_to_send` |
-| the task runs in that request | the worker | `arrive` |
+| the task runs in that request | the worker | `running` |
 | its result leaves with the context at its end | the worker | `end_to_send` |
 | a request learns of the task's writes | whoever sees the result | `learn_end` |
 
@@ -18,19 +18,26 @@ evidence, the queue would lose a task or its result. So the queue's calls run wi
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.context import CONTEXT_HEADER_JMS, RendezvousContext, Session, current_session
+from rendezvous_raft.context import (
+    CONTEXT_HEADER_JMS,
+    RendezvousContext,
+    Session,
+    current_session,
+    use_session,
+)
 from rendezvous_raft.context.lineage import UNREPORTED, Lineage
 from rendezvous_raft.context.session import EARLIER_PATIENCE_S
 from rendezvous_raft.context.value import has_writes
 from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.instrumentor import Hook, is_standalone
+from rendezvous_raft.instrument.cluster import is_standalone
+from rendezvous_raft.instrument.instrumentor import Hook
 from rendezvous_raft.propagation.calls import context_to_send, report_drop, wait_until
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
 
@@ -91,6 +98,13 @@ def with_context(carrier: Fields, *, blocks_loop: bool = True) -> dict[str, Any]
 def own_fields(carrier: Fields) -> dict[str, Any]:
     """Returns those fields of a task that `fields_to_send` has made."""
     return {name: carrier[name] for name in (CONTEXT, ALL_MARKERS) if name in carrier}
+
+
+def running(
+    arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()
+) -> AbstractContextManager[object]:
+    """Returns the block in which a task runs, with all that follows from its end. See `arrive`."""
+    return use_session(arrive(arrivals, fields, after))
 
 
 def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> Session | None:

@@ -13,7 +13,7 @@ from dramatiq.results import ResultFailure, Results
 from dramatiq.results.backends import RedisBackend
 from ways import READ, REFUSED, is_first, read_after, request, way
 
-broker, results = RedisBroker(url=ways.BROKER), RedisBackend(url=ways.BROKER)
+broker, results = RedisBroker(url=ways.BROKER), RedisBackend(url=f"{ways.BROKER}?socket_timeout=90")
 for middleware in (AsyncIO(), GroupCallbacks(Limits(url=ways.BROKER))):
     broker.add_middleware(middleware)
 broker.add_middleware(Results(backend=results, store_results=True))

@@ -11,7 +11,7 @@ from rq.group import Group
 from rq.job import Dependency, Job
 from ways import READ, REFUSED, is_first, read_after, request, until, way, write
 
-queue = rq.Queue(connection=Redis.from_url(ways.BROKER))
+queue = rq.Queue(connection=Redis.from_url(ways.BROKER, socket_timeout=90))
 NOTE, WRITE, AGAIN = "ways.note", "ways.write", "on_rq.again"
 
 

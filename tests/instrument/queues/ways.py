@@ -29,7 +29,9 @@ from rendezvous_raft.instrument.arrivals import new_request
 WAITED, READ, REFUSED = "DeadlineExceeded", "read", "VisibilityUnknown"
 BROKER, NOTES = os.environ["BROKER"], Path(os.environ["NOTES"])
 HAS_PLAIN_WORKER = bool(os.environ.get("PLAIN_WORKER"))
-primary, replica = Redis.from_url(os.environ["PRIMARY"]), Redis.from_url(os.environ["REPLICA"])
+primary, replica = (
+    Redis.from_url(os.environ[one], socket_timeout=90) for one in ("PRIMARY", "REPLICA")
+)
 _ways = {}
 
 

@@ -1,0 +1,70 @@
+"""A process and `doctor` say which queues carry no context. Empty packages stand in for queues."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from rendezvous_raft.admin.standalone import read_rules
+from rendezvous_raft.instrument import queues, tasks
+
+RULES = "standalone = true\n[[receive]]\nstart_requests = true\n"
+
+
+def install(folder, name, module, *, is_package=True):
+    (folder / f"{module}.py").touch()
+    if is_package:
+        (description := folder / f"{name.replace('-', '_')}-1.0.dist-info").mkdir()
+        (description / "METADATA").write_text(f"Name: {name}\nVersion: 1.0\n")
+
+
+def warnings(folder, program, rules=RULES):
+    (folder / "rendezvous-rules.toml").write_text(rules)
+    environment = os.environ | {"RENDEZVOUS_AUTO": "true"}
+    command = [sys.executable, "-c", f"import rendezvous_raft; {program}"]
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, check=True
+    )
+    return done.stderr.splitlines()
+
+
+def test_the_import_of_another_queue_warns_once(tmp_path):
+    install(tmp_path, "django-q2", "django_q")
+    install(tmp_path, "taskiq", "taskiq")  # is not imported
+    install(tmp_path, "pydocket", "docket", is_package=False)  # belongs to the application
+    (line,) = warnings(tmp_path, "import django_q, django_q, docket")
+    assert line.startswith("Rendezvous does not cover django-q2,")
+
+
+@pytest.mark.parametrize(
+    ("clients", "count"), [('["threads"]', 1), ('["huey"]', 0), ('"rq, huey"', 0)]
+)
+def test_a_queue_that_the_rules_lack_warns(clients, count, tmp_path):
+    install(tmp_path, "huey", "huey")
+    lines = warnings(tmp_path, "import huey", f"{RULES}[[propagate]]\nclients = {clients}\n")
+    assert len(lines) == count
+    assert all('Add "huey" to `clients`' in line for line in lines)
+
+
+def test_doctor_names_installed_queues_without_a_context(tmp_path, monkeypatch):
+    install(tmp_path, "huey", "huey")
+    install(tmp_path, "saq", "saq")
+    monkeypatch.syspath_prepend(tmp_path)
+    others = [name for name in queues.COVERED if name != "huey"]
+    (file := tmp_path / "rules.toml").write_text(f"{RULES}[[propagate]]\nclients = {others}\n")
+    details = [one.detail.partition(",")[0] for one in read_rules(file)[0]]
+    assert details == ["tasks of huey get no context", "tasks of saq are not covered"]
+
+
+def test_the_light_tables_match_the_hooks():
+    assert queues.COVERED.keys() == tasks.SENDERS.keys() == tasks.RECEIVERS.keys()
+    hooked = {
+        place.partition(":")[0]
+        for table in (tasks.SENDERS, tasks.RECEIVERS)
+        for name in table.keys() - {"celery"}
+        for place in table[name].hooks
+    }
+    assert hooked == set(queues.MODULES)
