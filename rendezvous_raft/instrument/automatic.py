@@ -46,7 +46,7 @@ RULES_FILE = "rendezvous-rules.toml"
 """The file of rules without this variable, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
 """The tables that a file has unless it has others of their names."""
-_QUEUES = ("aiokafka", "confluent_kafka.cimpl", *queues.MODULES)
+_QUEUES = ("aiokafka", "celery", "confluent_kafka.cimpl", *queues.MODULES)
 INSTRUMENTORS = {
     **{
         kind: (one.instrumentor, list(one.instrumented))

@@ -6,7 +6,7 @@
 | `boto3` | messages to SNS and SQS |
 | `aio-pika` | messages to RabbitMQ |
 | `stomp.py` | messages to ActiveMQ and others |
-| `celery`, `rq` | tasks |
+| task queues | tasks. See `tasks/` |
 | `confluent-kafka`, `aiokafka` | messages to Kafka |
 | `threads` | functions that a `ThreadPoolExecutor` runs |
 

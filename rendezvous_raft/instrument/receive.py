@@ -6,7 +6,7 @@
 | `grpcio` | each call of a server, synchronous or asyncio |
 | `aio-pika` | a message in its callback, and in its `process()` block |
 | `stomp.py` | a message in the listeners |
-| `celery`, `rq` | each task. See `tasks.py` |
+| task queues | each task. See `tasks/` |
 | `confluent-kafka`, `aiokafka` | a message until the next one. See `kafka.py` |
 | `boto3` | nothing, but messages of SQS arrive with their context |
 
