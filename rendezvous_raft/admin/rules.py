@@ -56,8 +56,8 @@ on_timeout = "proceed"
 # These libraries pass the context on, so that tasks, consumers and other services see the writes.
 # Add "grpcio" for gRPC, and "boto3" for SNS and SQS, where it takes one of ten message attributes.
 clients = [
-  "celery", "rq", "confluent-kafka", "aiokafka", "aio-pika", "stomp.py", "requests", "httpx",
-  "threads",
+  "celery", "rq", "dramatiq", "huey", "arq", "django-tasks",
+  "confluent-kafka", "aiokafka", "aio-pika", "stomp.py", "requests", "httpx", "threads",
 ]
 # Only these hosts get the context over HTTP and gRPC. Add your own services, such as "orders" or
 # "*.corp.example.com", and no third party.

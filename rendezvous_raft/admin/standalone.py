@@ -24,6 +24,7 @@ from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import Server, parse_servers
 from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument import queues
 from rendezvous_raft.instrument.automatic import RULES_FILE, load_rules
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.markers import DOCTOR_PREFIX, MARKER_TABLE
@@ -169,11 +170,23 @@ def read_rules(file: Path) -> tuple[list[Finding], list[tuple[str | None, Rule]]
         for rule in rules
         if isinstance(rule, Rule)
     ]
-    if any(getattr(rule, "start_requests", False) for _, rules in tables for rule in rules):
-        return [], found
+    every = [rule for _, rules in tables for rule in rules]
+    findings = list(_check_queues({one for rule in every for one in getattr(rule, "clients", ())}))
+    if any(getattr(rule, "start_requests", False) for rule in every):
+        return findings, found
     detail = "nothing starts a request, so only calls that bring a context are protected"
     advice = "if users call the application directly, set start_requests in [[receive]]"
-    return [Finding("warning", "rules", detail, advice)], found
+    return [Finding("warning", "rules", detail, advice), *findings], found
+
+
+def _check_queues(clients: set[str]) -> Iterator[Finding]:
+    if names := [one for one in queues.installed(queues.COVERED) if one not in clients]:
+        detail = f"tasks of {', '.join(names)} get no context, so their reads do not wait"
+        advice = "add each queue that the application uses to `clients` in [[propagate]]"
+        yield Finding("warning", "queues", detail, advice)
+    if names := queues.installed(queues.NOT_COVERED):
+        detail = f"tasks of {', '.join(names)} are not covered, so their reads do not wait"
+        yield Finding("warning", "queues", detail, "pass the context yourself; see docs/workers.md")
 
 
 def without_horizon(subject: str, primary: Server, advice: str) -> Finding:
