@@ -107,6 +107,8 @@ prepare() {
   if [ ${#wanted[@]} != 0 ]; then
     say "installing into .venv, only once: ${wanted[*]}"
     install .venv "${wanted[@]}" || return 1
+    # The tests instrument arq (MIT). It asks for an older redis-py, so it cannot be in their group.
+    [[ " ${wanted[*]} " != *" test "* ]] || install .venv --no-deps arq==0.28.0 || return 1
     printf '%s\n' ".[$1]" "${@:2}" >>"$stamp"
   fi
   export PATH="$PWD/.venv/bin:$PATH"
