@@ -126,7 +126,10 @@ async def try_ways(queue, ports, folder, *, timeout_s=0.02, **variables):
     return len(ways), {name: seen for name, (expected, seen) in ways.items() if seen != expected}
 
 
-@pytest.mark.parametrize("queue", WORKERS)
+@pytest.mark.parametrize(
+    "queue",  # Celery takes long to notice a killed task. `test_instrument_queues.py` has it too.
+    [pytest.param(one, marks=[pytest.mark.long] * (one == "celery")) for one in WORKERS],
+)
 async def test_the_context_follows_every_task(queue, ports, tmp_path):
     assert await try_ways(queue, ports, tmp_path) == (WAYS[queue], {})
 

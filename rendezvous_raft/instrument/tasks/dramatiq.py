@@ -132,7 +132,8 @@ def _wait_at_barrier(_: object, original: Hook, barrier: Any, **options: Any) ->
 
 def _leave_end(barrier: Any, key: str) -> bool:
     """Returns False if the backend cannot keep the end. Its own methods store only numbers."""
-    if hasattr(store := getattr(barrier.backend, "client", None), "rpush"):
+    store: Any = getattr(barrier.backend, "client", None)
+    if hasattr(store, "rpush"):
         try:
             store.pipeline().rpush(key, jobs.end_to_send()).pexpire(key, barrier.ttl).execute()
         except sys.modules["redis"].RedisError:

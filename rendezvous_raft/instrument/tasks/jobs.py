@@ -120,7 +120,7 @@ def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> 
     for text in (*after, *filter(None, [fields.get(AT_END)])):
         end = RendezvousContext.decode(text)
         if session is None:
-            session = end and Session(end)
+            session = None if end is None else Session(end)
         elif end is None or end.request_id == session.request_id:
             _learn(session, end)
         elif markers := _markers_of_other(end):
@@ -131,7 +131,7 @@ def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> 
 def end_to_send(*, blocks_loop: bool = True) -> str | None:
     """Returns the context for the result of the current task. None: it has no request."""
     context = context_to_send(blocks_loop=blocks_loop)
-    return context and context.encode()
+    return None if context is None else context.encode()
 
 
 def confirm_own_writes() -> None:

@@ -124,7 +124,7 @@ def chord(name):
 
 @way()
 def link_error_of_chord(name):
-    celery.chord([write.si(), fail.si()])(idle.si().on_error(on_error.s(name)))
+    celery.chord([fail.si(True), idle.si()])(idle.si().on_error(on_error.s(name)))
 
 
 @way()
