@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -41,10 +41,12 @@ def _adding(fields: jobs.Fields, serializer: Hook | None) -> Hook:
     serialize = _or_default(serializer, "dumps")
 
     def add(content: jobs.Fields) -> Any:
-        with suppress(Exception):  # A serializer with a schema may refuse our fields.
+        try:
             return serialize({**content, **fields})
-        data = serialize(content)
-        warn_not_covered("this serializer of arq")
+        except Exception as error:  # noqa: BLE001 - one with a schema may refuse our fields
+            cause = type(error).__name__
+        data = serialize(content)  # raises if the fault is not ours
+        warn_not_covered(f"a serializer of arq that raises {cause} for unknown fields")
         return data
 
     return add
