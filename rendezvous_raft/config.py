@@ -402,7 +402,7 @@ class NodeConfig(Settings):
     """Address to listen on for clients. By default that of this node's entry in `members`, or
     `DEFAULT_GRPC_ADDRESS`."""
     http_address: BindAddress | None = None
-    """Address to listen on for health, metrics, status and the console."""
+    """Address to listen on for health, metrics, status, the console and the JSON API."""
     http_tls: bool = False
     """Whether that port uses TLS with the `grpc_tls_*` files, so that callers can have roles."""
     compat_main_address: BindAddress | None = None
@@ -427,6 +427,8 @@ class NodeConfig(Settings):
     insecure_compat: bool = False
     """Serves clients of the original Rendezvous in plain text, also on a node with TLS. They speak
     nothing else."""
+    insecure_http: bool = False
+    """With `insecure`, also lets other machines call the API on the HTTP port in plain text."""
     insecure_raft: bool = False
     """Allows plain-text connections between members on different machines. Then anyone who can
     reach the port can change the state."""
@@ -531,6 +533,8 @@ class NodeConfig(Settings):
             raise ValueError("grpc_tls_cert, grpc_tls_key, grpc_tls_client_ca: set all or none")
         if self.http_tls and not self.has_tls:
             raise ValueError("http_tls: needs grpc_tls_cert, grpc_tls_key and grpc_tls_client_ca")
+        if self.insecure_http and (self.has_tls or not self.insecure):
+            raise ValueError("insecure_http: needs insecure=true, and no grpc_tls_cert")
         for setting, bind in {"grpc_address": self.grpc_bind, **self.compat_binds}.items():
             is_plain = self.insecure_compat and setting in self.compat_binds
             if not (self.has_tls or self.insecure or is_plain or bind.is_loopback):

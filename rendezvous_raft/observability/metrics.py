@@ -552,6 +552,13 @@ class ServerMetrics:
             "http_connections_refused",
             "HTTP connections that this node closed because there were too many.",
         )
+        self._wait_hook = ByLabel(
+            registry.counter(
+                "wait_hook_calls",
+                "Calls of /v1/wait: `visible`, or why there was no evidence.",
+                ["result"],
+            )
+        )
 
     def call_counters(self, *, service: str, method: str, wire: str = "") -> CallCounters:
         """Returns the metrics of one method. `wire` names a format of the original Rendezvous."""
@@ -560,6 +567,10 @@ class ServerMetrics:
     def call_forwarded(self, shard: str) -> None:
         """A call was passed on to a shard of the map."""
         self._forwarded[shard].inc()
+
+    def wait_hook_answered(self, result: str) -> None:
+        """A call of `/v1/wait` was answered."""
+        self._wait_hook[result].inc()
 
     def http_connection_refused(self) -> None:
         """An HTTP connection was closed to make room for another one."""

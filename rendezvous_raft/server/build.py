@@ -35,8 +35,11 @@ from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.health import HEALTH_SERVICE, HealthChecks, HealthService
 from rendezvous_raft.server.api.http import HttpServer, describe, listen
+from rendezvous_raft.server.api.http_port import HttpPort
+from rendezvous_raft.server.api.json_api import JsonApi
 from rendezvous_raft.server.api.routing import Routing
 from rendezvous_raft.server.api.rpcs import RpcHandlers
+from rendezvous_raft.server.api.wait_hook import WaitHook
 from rendezvous_raft.server.compat import main_service, words23_service
 from rendezvous_raft.server.console.survey import Survey
 from rendezvous_raft.server.console.views import OwnViews
@@ -316,15 +319,8 @@ def _assemble(
     """Connects a member to its servers. `store` is the same object if it is a metadata store."""
     logger, version, access = logger_of(config), product_version(), security.access
     drain, disk_failed = DrainSignal(), asyncio.Event()
-    health_timer = HealthTimer(
-        clock=node.clock,
-        status=node.status,
-        metrics=metrics.server,
-        logger=logger,
-        find_faults=_invariants_of(store) if store is not None and config.paranoid else None,
-        disk_failed=disk_failed.set,
-        open_requests_expired=lambda: metrics.node.open_requests_expired,
-        is_ready=lambda: checks.ready().ok,
+    health_timer = _health_timer(
+        config, node, store, metrics, disk_failed, lambda: checks.ready().ok
     )
     checks = HealthChecks(
         node=node,
@@ -335,8 +331,10 @@ def _assemble(
         security=security,
     )
     views = _console_views(config, store, checks) if store else None
-    routing = _add_handlers(
-        config, ports, checks, access, views, node=node, store=store, metrics=metrics, drain=drain
+    http_credentials = ports.credentials if config.http_tls else None
+    port = HttpPort(access, http_credentials, metrics.server.http_connection_refused)
+    routing, api = _add_handlers(
+        config, ports, port, checks, access, views, node, store, metrics=metrics, drain=drain
     )
     http = HttpServer(
         node=node,
@@ -347,9 +345,10 @@ def _assemble(
         version=version,
         registry=metrics.registry,
         node_metrics=metrics.node,
-        connection_refused=metrics.server.http_connection_refused,
         access=access,
-        credentials=ports.credentials if config.http_tls else None,
+        port=port,
+        api=api,
+        hook=WaitHook(store, api, metrics.server.wait_hook_answered) if store and api else None,
     )
     return Server(
         node=node,
@@ -371,6 +370,26 @@ def _assemble(
     )
 
 
+def _health_timer(
+    config: NodeConfig,
+    node: AnyMember,
+    store: Node | None,
+    metrics: Metrics,
+    disk_failed: asyncio.Event,
+    is_ready: Callable[[], bool],
+) -> HealthTimer:
+    return HealthTimer(
+        clock=node.clock,
+        status=node.status,
+        metrics=metrics.server,
+        logger=logger_of(config),
+        find_faults=_invariants_of(store) if store is not None and config.paranoid else None,
+        disk_failed=disk_failed.set,
+        open_requests_expired=lambda: metrics.node.open_requests_expired,
+        is_ready=is_ready,
+    )
+
+
 def _console_views(config: NodeConfig, store: Node, checks: HealthChecks) -> OwnViews:
     return OwnViews(
         store,
@@ -385,16 +404,17 @@ def _console_views(config: NodeConfig, store: Node, checks: HealthChecks) -> Own
 def _add_handlers(
     config: NodeConfig,
     ports: BoundPorts,
+    http_port: HttpPort,
     checks: HealthChecks,
     access: Access,
     views: OwnViews | None,
-    *,
     node: AnyMember,
     store: Node | None,
+    *,
     metrics: Metrics,
     drain: DrainSignal,
-) -> Routing | None:
-    """Adds the services to the gRPC servers. Returns what forwards the calls for other shards."""
+) -> tuple[Routing | None, JsonApi | None]:
+    """Adds the services to the gRPC servers. Returns their routing, and their form for HTTP."""
     services = (admin_service.DESCRIPTOR.full_name,) if store is None else SERVICES
     health = HealthService(checks, services=services, drain=drain)
     reporter = FailureReporter(
@@ -416,7 +436,7 @@ def _add_handlers(
     if config.reflection:
         enable_reflection(ports.grpc_server, (*services, HEALTH_SERVICE), authorizer.plain)
     if store is None:
-        return None
+        return None, None
     routing = Routing(
         store,
         credentials=tls_files(config),
@@ -439,7 +459,9 @@ def _add_handlers(
     for setting, (compat_server, _) in ports.compat.items():
         handler = COMPAT_HANDLERS[setting](handlers, store)
         compat_server.add_generic_rpc_handlers((handler, health.handler(guard_compat)))
-    return routing
+    return routing, JsonApi(
+        metadata_rpcs, config, handlers=handlers, reporter=reporter, port=http_port, drain=drain
+    )
 
 
 def logger_of(config: NodeConfig) -> FilteringBoundLogger:

@@ -1,8 +1,8 @@
 """Shares the file descriptors of the process, so that no caller can take those of the node.
 
 Each connection takes a descriptor, even if its caller never says anything. The node needs some for
-its log and snapshots, and for the links to other members. gRPC gets the rest for its connections.
-The other ports have small limits of their own, and close the oldest connection for a new one.
+its log and snapshots, and for the links to other members. gRPC gets most of the rest for its
+connections, and HTTP some. The ports other than gRPC's close the oldest connection for a new one.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ the event loop (50). The rest is a margin."""
 DESCRIPTORS_MAX = 16_384
 """For the whole process. Each idle TLS connection also takes 20 KB of memory."""
 DESCRIPTORS_MIN = 640
+HTTP_SHARE = 16
+"""Of the descriptors beyond the first 1,024, HTTP gets one in so many, for calls that block."""
 _OPEN_MAX = 10_240
 """macOS may refuse a higher limit, although it reports no hard limit."""
 
@@ -45,7 +47,12 @@ def usage() -> dict[str, int]:
     """Returns how many descriptors are open, and how many gRPC connections leave free."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     is_open = sum(1 for _ in Path("/dev/fd").iterdir())
-    return {"open": is_open, "max": limit, "reserved": OWN_DESCRIPTORS}
+    return {"open": is_open, "max": limit, "reserved": OWN_DESCRIPTORS + http_spare()}
+
+
+def http_spare() -> int:
+    """Returns how many descriptors the HTTP port may use beside those in `OWN_DESCRIPTORS`."""
+    return max(0, min(_limit(), DESCRIPTORS_MAX) - 1_024) // HTTP_SHARE
 
 
 def grpc_connections_max(binds: Collection[Address]) -> int:
@@ -57,13 +64,16 @@ def grpc_connections_max(binds: Collection[Address]) -> int:
     Raises:
         OSError: the process may open too few files, or a host name is unknown.
     """
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit == resource.RLIM_INFINITY:
-        limit = DESCRIPTORS_MAX
+    limit = _limit()
     if limit < DESCRIPTORS_MIN:
         problem = f"this process may open {limit} files, and a node needs {DESCRIPTORS_MIN}"
         raise OSError(f"{problem}; raise `ulimit -n`, or LimitNOFILE of the service")
     listeners = 0
     for bind in binds:
         listeners += len(socket.getaddrinfo(bind.host, bind.port, type=socket.SOCK_STREAM))
-    return (limit - OWN_DESCRIPTORS) // listeners
+    return (limit - OWN_DESCRIPTORS - http_spare()) // listeners
+
+
+def _limit() -> int:
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return DESCRIPTORS_MAX if limit == resource.RLIM_INFINITY else limit

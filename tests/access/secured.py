@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
 
@@ -125,6 +126,19 @@ class Secured:
             channel = grpc.aio.secure_channel(address, self.credentials(name), options)
         self._stack.push_async_callback(channel.close)
         return channel
+
+    async def http(self, name, process=None):
+        """Returns a session for the HTTP port. The names are those of `channel`."""
+        address, tls = (process or self.server).http_address, True
+        if name != "plain":
+            tls = ssl.create_default_context(cafile=self.authority.file)
+            if one := self.issued.get(name):
+                tls.load_cert_chain(one.certificate, one.key)
+        session = aiohttp.ClientSession(
+            f"{'http' if name == 'plain' else 'https'}://{address}",
+            connector=aiohttp.TCPConnector(ssl=tls),
+        )
+        return await self._stack.enter_async_context(session)
 
     def stub(self, name):
         return MetadataServiceStub(self.channel(name))

@@ -1,4 +1,4 @@
-"""Every RPC on every gRPC port, with every kind of caller. The descriptors supply the RPCs."""
+"""Every RPC on every port, with every kind of caller. The descriptors supply the RPCs."""
 
 from __future__ import annotations
 
@@ -6,17 +6,21 @@ import asyncio
 import shutil
 from datetime import timedelta
 
+import aiohttp
 import grpc
 import pytest
 from google.protobuf import descriptor_pool
-from google.protobuf.json_format import ParseDict
+from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.server.access.rules import RULES
+from rendezvous_raft.server.api.http import ROUTES
 from rendezvous_raft.server.compat import main_service, words23_service
+from rendezvous_raft.server.gateway.process import Gateway
+from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.tls.authority import Authority
 
 Code = grpc.StatusCode
@@ -226,3 +230,92 @@ async def test_each_item_of_execute_is_checked_on_its_own(secured, caller):
         if failure.code == "permission":
             assert (failure.definite, failure.retryable) == (True, False)
             assert f"needs the role {failure.details['needed_role']}, but" in failure.message
+
+
+# The same methods as JSON, and the hook
+
+UNARY = {
+    f"/v1/{method.name}": method
+    for method in pb.DESCRIPTOR.services_by_name["MetadataService"].methods
+    if not method.server_streaming
+}
+HOOK = "/v1/wait"
+PROCESSES = pytest.mark.parametrize("process", ["node", "gateway"])
+
+
+async def http_port(secured, process, **settings):
+    """Returns the process to call, and its routes. The node has the open branch of `CLOSE`."""
+    await secured.start(**{"http_tls": True, **settings})
+    branch = pb.BranchSpec(branch_id="b:r", service="posts", regions=["eu", "us"])
+    await secured.stub("operator").RegisterBranch(pb.RegisterBranchRequest(branch=branch))
+    if process == "node":
+        return secured.server, [*UNARY, HOOK]
+    config = GatewayConfig(
+        endpoints=(secured.server.grpc_address,),
+        grpc_address="127.0.0.1:0",
+        http_address="127.0.0.1:0",
+        http_tls=settings.get("http_tls", True),
+        grpc_tls_cert=secured.issued["gateway"].certificate,
+        grpc_tls_key=secured.issued["gateway"].key,
+        grpc_tls_client_ca=secured.authority.file,
+    )
+    await (gateway := Gateway(config)).start()
+    secured._stack.push_async_callback(gateway.close, at_once=True)
+    return gateway, [*UNARY]
+
+
+async def refusals(secured, caller, server, routes):
+    """Returns how each route has refused the caller. The others are left out."""
+    http, found = await secured.http(caller, server), {}
+    for route in routes:
+        body = MessageToDict(request_for(UNARY[route])) if route in UNARY else {}
+        try:
+            async with http.post(route, json=body, headers={"rendezvous-context": "1;r=x"}) as got:
+                answer = {} if got.content_type == "text/plain" else await got.json()
+        except aiohttp.ClientConnectionError:
+            found[route] = "no connection"
+            continue
+        code = answer.get("results", [{}])[0].get("failure", answer).get("code")
+        if code in {"permission", "unauthenticated"}:
+            assert got.status == (503 if route == HOOK else 200 if "results" in answer else 403)
+            found[route] = code
+    return found
+
+
+async def test_every_route_is_a_page_or_an_rpc(secured):
+    router = (await secured.start()).server.http.application().router
+    served = {route.resource.canonical for route in router.routes()}
+    pages = {path.replace(":.+", "") for path in ROUTES}
+    assert served - pages == {*UNARY, HOOK, "/v1/openapi.json"}
+
+
+@PROCESSES
+@pytest.mark.parametrize("caller", [*sorted(ROLES), "roleless", "member"])
+async def test_a_role_has_the_same_rights_over_http(secured, process, caller):
+    server, routes = await http_port(secured, process)
+    names = {route: UNARY[route].name if route in UNARY else "WaitRequest" for route in routes}
+    expected = {route: "permission" for route in routes if caller not in ALLOWED[names[route]]}
+    assert await refusals(secured, caller, server, routes) == expected
+    assert is_open(secured) == (caller not in ALLOWED["CloseBranch"])
+
+
+@PROCESSES
+@pytest.mark.parametrize("mode", ["off", "enforce"])
+async def test_http_refuses_whom_the_grpc_port_refuses(secured, process, mode):
+    server, routes = await http_port(secured, process, authorization=mode)
+    secured.issue("expired", valid_for=timedelta(seconds=-30))
+    secured.issue("foreign", authority=Authority.open(secured.directory / "x", cluster_id="shop"))
+    secured.issue("revoked")
+    await secured.revoke("revoked")
+    for caller in ("nobody", "revoked", "expired", "foreign"):
+        how = "unauthenticated" if caller in {"nobody", "revoked"} else "no connection"
+        assert await refusals(secured, caller, server, routes) == dict.fromkeys(routes, how)
+    assert is_open(secured)
+
+
+@PROCESSES
+async def test_a_plain_http_port_beside_tls_takes_no_call(secured, process):
+    server, routes = await http_port(secured, process, authorization="off", http_tls=False)
+    found = await refusals(secured, "plain", server, routes)
+    assert found == dict.fromkeys(routes, "unauthenticated")
+    assert is_open(secured)

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import aclosing, asynccontextmanager, suppress
 
+import aiohttp
 import grpc
 import pytest
 from front_end import FrontEnd, failure_of
@@ -82,7 +83,8 @@ class Node:
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
         self.at_start = json.loads(self._line())
-        self.address = json.loads(self._line())["grpc_address"]
+        notice = json.loads(self._line())
+        self.address, self.http_address = notice["grpc_address"], notice["http_address"]
 
     def garbage(self) -> dict[str, int]:
         """What a collector would have had to find since the last time, by type."""
@@ -119,9 +121,28 @@ async def test_what_calls_leave_behind_needs_no_collector() -> None:
         node.garbage()  # of its start
         async with AsyncClient(node.address, region="eu") as client:
             await make_calls(client)
+        await make_http_calls(f"http://{node.http_address}/v1")
         found = node.garbage()
         assert found, "not even what gRPC makes"
         assert [name for name in found if not name.endswith(OF_GRPC)] == []
+
+
+async def make_http_calls(url: str) -> None:
+    async def call(path: str, body: object = None, context: str = "") -> int:
+        headers = {"rendezvous-context": context}
+        async with aiohttp.request("POST", f"{url}/{path}", json=body, headers=headers) as answer:
+            return answer.status
+
+    branch = {"requestId": "http", "branch": {"service": "post"}}
+    for _ in range(CALLS):
+        assert await call("RegisterBranch", branch) == 200
+        assert await call("RegisterBranches", {"branches": [{"service": "a"}] * 500}) == 200
+        assert await call("RegisterBranch", {"unknown": 1}) == 400
+        assert await call("CheckRequest", {"requestId": "nobody"}) == 404
+        assert await call("wait?timeout=0.01", context="1;r=http") == 503
+        assert await call("wait", context="1;r=nobody;v=2") == 503
+        with suppress(TimeoutError):
+            await asyncio.wait_for(call("wait", context="1;r=http"), 0.02)
 
 
 async def make_calls(client: AsyncClient) -> None:

@@ -14,7 +14,7 @@ from front_end import FrontEnd, failure_of
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.server.api.http import CONNECTIONS_MAX
+from rendezvous_raft.server.api.http_port import CONNECTIONS_MAX
 
 
 @pytest.fixture
@@ -172,13 +172,14 @@ async def test_silent_callers_keep_no_health_check_out(
 ) -> None:
     """The oldest connections make room, also those whose caller does not read the answer."""
     host, _, port = front.server.http_address.rpartition(":")
+    front.server.http.port._connections_max = CONNECTIONS_MAX  # without the spare ones
     silent = []
     for number in range(3 * CONNECTIONS_MAX):
         _, writer = await asyncio.open_connection(host, int(port))
         if number < 2:
             writer.write(b"GET /statusz HTTP/1.1\r\nHost: n1\r\n\r\n" * 100)
         silent.append(writer)
-        assert len(front.server.http._runner.server.connections) <= CONNECTIONS_MAX + 1
+        assert len(front.server.http.port._runner.server.connections) <= CONNECTIONS_MAX + 1
     assert (await get(http, "/livez"))[0] == 200
     _, text = await get(http, "/metrics")
     assert f"rendezvous_http_connections_refused_total {2 * CONNECTIONS_MAX + 1}.0" in text

@@ -61,7 +61,10 @@ SHOW_REQUESTS = {"/requests/{request_id}", "/console/overview", "/console/reques
 
 
 def routes() -> list[tuple[str, str]]:
-    router = object.__new__(HttpServer).application().router
+    """Returns the pages. tests/access/test_every_rpc.py has the routes of the API."""
+    server = object.__new__(HttpServer)
+    server.api = None
+    router = server.application().router
     return [(route.method, route.resource.canonical) for route in router.routes()]
 
 
@@ -261,6 +264,7 @@ def test_silent_and_mistaken_callers_keep_no_probe_out(keys: Keys, new_loop) -> 
         silent = []
         async with serving(keys) as server:
             host, port = server.http_address.split(":")
+            server.http.port._tls._handshakes_max = HANDSHAKES_MAX  # without the spare ones
             for number in range(3 * HANDSHAKES_MAX):
                 silent.append(socket.create_connection((host, int(port)), timeout=30))
                 silent[-1].send(b"\x16\x03" * (number % 2))  # half of them begin a handshake
@@ -268,7 +272,7 @@ def test_silent_and_mistaken_callers_keep_no_probe_out(keys: Keys, new_loop) -> 
             for caller, outcome in (("anonymous", "served"), ("foreign", "no connection")):
                 async with session(server, keys.tls(caller)) as http:
                     assert (await ask(http, "/livez"))[0] == outcome
-            assert len(server.http._tls._handshakes) <= HANDSHAKES_MAX + 1
+            assert len(server.http.port._tls._handshakes) <= HANDSHAKES_MAX + 1
             is_ready, text = await fetch_readiness(server.http_address)
             assert (is_ready, "http_tls: use https://" in text) == (False, True)
         for one in silent:

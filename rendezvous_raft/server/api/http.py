@@ -1,42 +1,39 @@
-"""The HTTP server of a node: health, metrics, status and the console.
+"""The HTTP server of a node: health, metrics, status, the console, and the routes of the API.
 
-It runs on the event loop of the node and changes nothing. `ROUTES` says who may see what.
+It runs on the event loop of the node. `ROUTES` says who may see which page. No page changes
+anything. The calls of `json_api.py` and `wait_hook.py` have the rules of their RPCs.
 """
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import html
 import os
 import platform
 import socket
 import time
-from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
 from rendezvous_raft import errors
 from rendezvous_raft.config import Address
-from rendezvous_raft.limits import as_table
-from rendezvous_raft.listening import close_server
+from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX, as_table
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness
 from rendezvous_raft.observability.metrics import CONTENT_TYPE
+from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.server import descriptors
-from rendezvous_raft.server.access.callers import QUIET_REVIEWS
 from rendezvous_raft.server.access.roles import Permission
+from rendezvous_raft.server.api import json_api, wait_hook
 from rendezvous_raft.server.api.convert import page_position
 from rendezvous_raft.server.api.fields import check_id
-from rendezvous_raft.server.api.http_tls import TlsListener
+from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.console import views
 from rendezvous_raft.shard_map import shard_of
 from rendezvous_raft.tls.protection import cluster_warnings
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from aiohttp.typedefs import Handler
 
     from rendezvous_raft.config import NodeConfig
@@ -46,8 +43,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.observability.metrics import MetricsRegistry, NodeMetrics
     from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.server.api.health import HealthChecks, HealthReport
+    from rendezvous_raft.server.api.http_port import HttpPort
     from rendezvous_raft.server.console.survey import Survey
-    from rendezvous_raft.tls.credentials import Credentials
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,16 +70,13 @@ ROUTES = {
     "/console/overview": Route("console_overview", Permission.BROWSE),
     "/console/request": Route("console_request", Permission.READ),
 }
-"""Every route. The server refuses one that was added in another way."""
+"""Every page. The server refuses one that was added in another way."""
 _BY_CANONICAL = {path.replace(":.+", ""): route for path, route in ROUTES.items()}
+_OF_API = {*json_api.METHODS, json_api.OPENAPI_PATH, wait_hook.PATH}
 
-BACKLOG = 128
-CONNECTIONS_MAX = 64
-"""A new connection closes the oldest one, so that silent callers keep no health check out."""
-_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
-_HTML_HEADERS = {**_HEADERS, "Content-Security-Policy": "default-src 'none'; style-src 'self'"}
+_HTML_HEADERS = {**HEADERS, "Content-Security-Policy": "default-src 'none'; style-src 'self'"}
 _CONSOLE_HEADERS = {
-    **_HEADERS,
+    **HEADERS,
     "Content-Security-Policy": views.CONTENT_SECURITY_POLICY,
     "Referrer-Policy": "no-referrer",
 }
@@ -93,16 +87,6 @@ _LINKS = {
     "/statusz": "node, cluster, counts, limits and settings as JSON",
     "/metrics": "Prometheus metrics",
 }
-_HTTP_STATUS: tuple[tuple[type[errors.RendezvousError], int], ...] = (
-    (errors.InvalidArgument, 400),
-    (errors.Unauthenticated, 403),  # 401 would ask for a password
-    (errors.PermissionDenied, 403),
-    (errors.NotFound, 404),
-    (errors.RequestExpired, 410),
-    (errors.DeadlineExceeded, 504),
-    (errors.Unavailable, 503),
-    (errors.Overloaded, 503),
-)
 
 
 def listen(address: Address, *, setting: str = "http_address") -> socket.socket:
@@ -138,9 +122,10 @@ class HttpServer:
         version: str,
         registry: MetricsRegistry,
         node_metrics: NodeMetrics,
-        connection_refused: Callable[[], None],
         access: Access,
-        credentials: Credentials | None,
+        port: HttpPort,
+        api: json_api.JsonApi | None,
+        hook: wait_hook.WaitHook | None,
     ) -> None:
         self._node = node
         self._store = store
@@ -152,59 +137,19 @@ class HttpServer:
         self._registry = registry
         self._node_metrics = node_metrics
         self._started_s = node.clock.monotonic_s()
-        self._connection_refused = connection_refused
-        self._runner: web.AppRunner | None = None
-        self._server: asyncio.Server | None = None
         self._access = access
-        self._credentials = credentials
-        self._tls: TlsListener | None = None
-        self._revoked: dict[object, int] = {}
-        """For how many reviews each connection has had a revoked certificate."""
+        self.port = port
+        self.api = api
+        """None unless the node is a metadata store."""
+        self._hook = hook
 
     async def start(self, listener: socket.socket) -> None:
         """Starts to serve on a socket from `listen`."""
-        self._runner = web.AppRunner(self.application(), access_log=None, shutdown_timeout=1.0)
-        await self._runner.setup()
-        accept = partial(self._accept, cast("web.Server", self._runner.server))
-        if self._credentials is None:
-            self._server = await asyncio.get_running_loop().create_server(accept, sock=listener)
-        else:
-            self._tls = TlsListener(listener, self._credentials, accept, self._connection_refused)
-            self._access.after_review.append(self.end_revoked_connections)
-
-    def _accept(self, server: web.Server) -> asyncio.Protocol:
-        """Returns the protocol for a new connection, and closes the oldest if there are many."""
-        connected = [each for each in server.connections if each.transport is not None]
-        for oldest in connected[: max(0, len(connected) - CONNECTIONS_MAX + 1)]:
-            transport = cast("asyncio.Transport", oldest.transport)
-            oldest.force_close()
-            transport.abort()  # or it would wait until a slow caller has read everything
-            self._connection_refused()
-        return server()
-
-    def end_revoked_connections(self) -> None:
-        """Closes the connections of revoked certificates, unless a call gets its 403 first."""
-        before, self._revoked = self._revoked, {}
-        server = self._runner.server if self._runner else None
-        for connection in server.connections if server and self._access.revoked else ():
-            transport = connection.transport
-            tls = transport.get_extra_info("ssl_object") if transport else None
-            certificate = tls.getpeercert(binary_form=True) if tls else None
-            if certificate and self._access.is_revoked(self._access.caller(certificate)):
-                self._revoked[connection] = before.get(connection, 0) + 1
-                if self._revoked[connection] > QUIET_REVIEWS:
-                    connection.force_close()
+        await self.port.start(listener, self.application())
 
     async def close(self) -> None:
         """Stops serving. Waits up to a second for requests in progress."""
-        if self._server is not None:
-            await close_server(self._server)
-        if self._tls is not None:
-            await self._tls.close()
-            self._tls = None
-        if self._runner is not None:
-            await self._runner.cleanup()
-            self._runner = None
+        await self.port.close()
         if self._survey is not None:
             await self._survey.close()
 
@@ -215,37 +160,33 @@ class HttpServer:
         async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
             return await self._guard(request, handler)
 
-        application = web.Application(client_max_size=1024, middlewares=[guard])
+        application = web.Application(client_max_size=GRPC_MESSAGE_BYTES_MAX, middlewares=[guard])
         for path, route in ROUTES.items():
             application.router.add_get(path, getattr(self, route.handler))
+        if self.api is not None and self._hook is not None:
+            application.router.add_routes(self.api.routes())
+            application.router.add_route("*", wait_hook.PATH, self._hook.serve)
         return application
 
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Checks every call, not every connection: a certificate can be revoked or expire."""
-        tls = request.get_extra_info("ssl_object")
         try:
-            self._check(request, tls.getpeercert(binary_form=True) if tls else None)
-            response = await handler(request)
+            self._check(request, certificate_of(request))
+            return await handler(request)
         except errors.RendezvousError as error:
             body = {"code": error.code, "message": error.message, "details": error.details}
-            response = _json(body, status=_http_status(error))
-        # A polling caller keeps its connection for ever. It needs a new one to show another
-        # certificate, and to be checked against other authorities.
-        in_force = self._credentials.current().serving_http if self._credentials else None
-        if tls and (response.status == 403 or tls.context is not in_force):
-            response.force_close()
-        return response
+            return _json(body, status=http_status(error))
 
     def _check(self, request: web.Request, certificate: bytes | None) -> None:
         """Raises `Unauthenticated` or `PermissionDenied` if the caller may not see the page."""
         resource = request.match_info.route.resource
-        if resource is None:
-            return  # the router answers 404 or 405
+        if resource is None or resource.canonical in _OF_API:
+            return  # the router answers 404 or 405, or `JsonApi` decides
         route = _BY_CANONICAL.get(resource.canonical)
         if route is None:
             raise errors.PermissionDenied(f"no rule says who may see {resource.canonical}")
         action, peer = f"{request.method} {resource.canonical}", request.remote or ""
-        is_plain = self._credentials is None
+        is_plain = self.port.credentials is None
         if route.permission is None or (is_plain and route.permission is Permission.STATUS):
             self._access.check_validity(self._access.caller(certificate), action=action, peer=peer)
             return
@@ -301,13 +242,13 @@ class HttpServer:
                 f"node {status.name} region {status.region} role {status.role.value}"
                 f" term {status.term} leader {status.leader} revision {status.revision}\n"
             )
-        return web.Response(text=text, status=200 if report.ok else 503, headers=_HEADERS)
+        return web.Response(text=text, status=200 if report.ok else 503, headers=HEADERS)
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Answers with all metrics in Prometheus text format."""
         del request
         self._node_metrics.refresh(status=self._node.status(), statistics=self._node.statistics())
-        headers = {**_HEADERS, "Content-Type": CONTENT_TYPE}
+        headers = {**HEADERS, "Content-Type": CONTENT_TYPE}
         return web.Response(body=self._registry.render(), headers=headers)
 
     async def statusz(self, request: web.Request) -> web.Response:
@@ -333,7 +274,7 @@ class HttpServer:
     async def console_redirect(self, request: web.Request) -> web.Response:
         """Adds the slash. The location is relative, because a proxy may have added a prefix."""
         del request
-        return web.Response(status=308, headers={**_HEADERS, "Location": "console/"})
+        return web.Response(status=308, headers={**HEADERS, "Location": "console/"})
 
     async def console_file(self, request: web.Request) -> web.Response:
         """Answers with a static file of the console."""
@@ -438,14 +379,10 @@ def _excluded(request: web.Request) -> frozenset[str]:
     return frozenset(request.query.getall("exclude", []))
 
 
-def _http_status(error: errors.RendezvousError) -> int:
-    return next((status for cls, status in _HTTP_STATUS if isinstance(error, cls)), 500)
-
-
 def _json(body: object, *, status: int = 200, indent: int | None = 2) -> web.Response:
     return _json_bytes(views.encode(body, indent=indent), status=status)
 
 
 def _json_bytes(body: bytes, *, status: int = 200) -> web.Response:
-    headers = {**_HEADERS, "Content-Type": "application/json; charset=utf-8"}
+    headers = {**HEADERS, "Content-Type": "application/json; charset=utf-8"}
     return web.Response(body=body, status=status, headers=headers)

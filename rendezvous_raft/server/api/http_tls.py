@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.tls.credentials import Credentials
 
 HANDSHAKES_MAX = 32
-"""A new connection ends the oldest handshake, so that silent callers keep no health check out."""
+"""Beside the spare ones. A new connection ends the oldest handshake, so that silent callers keep no
+health check out."""
 HANDSHAKE_S_MAX = 10.0
 RETRY_S = 0.1
 """The pause after `accept` has failed, for example for lack of descriptors."""
@@ -25,7 +26,7 @@ _TLS_HANDSHAKE = b"\x16"
 _USE_HTTPS = (
     b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: upgrade, close\r\n"
     b"Content-Type: text/plain\r\n\r\n"
-    b"This node has the setting http_tls: use https://, not http://\n"
+    b"This process has the setting http_tls: use https://, not http://\n"
 )
 
 
@@ -37,6 +38,7 @@ class TlsListener:
         credentials: each connection gets those that are in force.
         protocol: returns the protocol for a connection.
         refused: counts a connection that had to make room.
+        handshakes_max: see `HANDSHAKES_MAX`.
     """
 
     def __init__(
@@ -45,7 +47,9 @@ class TlsListener:
         credentials: Credentials,
         protocol: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
+        handshakes_max: int,
     ) -> None:
+        self._handshakes_max = handshakes_max
         self._listener = listener
         self._credentials = credentials
         self._protocol = protocol
@@ -79,7 +83,7 @@ class TlsListener:
             return
         connection.setblocking(False)
         running = [one for one in self._handshakes if not one.cancelling()]
-        if len(running) >= HANDSHAKES_MAX:
+        if len(running) >= self._handshakes_max:
             running[0].cancel()
             self._refused()
         handshake = self._loop.create_task(self._shake_hands(connection))

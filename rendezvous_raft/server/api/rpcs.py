@@ -143,7 +143,14 @@ class RpcHandlers:
             },
         )
 
-    def wrap(self, rpc: Rpc, *, service: str, method: str, wire: str = "") -> Behaviour:
+    def for_http(self, rpc: Rpc, service: str, method: str) -> Behaviour:
+        """Returns a unary method as `for_service` serves it, except that it returns its errors."""
+        guarded = self._guard(rpc, service, method, None) if self._guard else rpc
+        return self.wrap(guarded, service=service, method=method, aborts=False)
+
+    def wrap(
+        self, rpc: Rpc, *, service: str, method: str, wire: str = "", aborts: bool = True
+    ) -> Behaviour:
         """Surrounds a method with its deadline, metrics, size limit and error translation."""
         counters = self._metrics.call_counters(service=service, method=method, wire=wire)
         started, seconds, handled = counters.started, counters.seconds, counters.handled
@@ -178,6 +185,8 @@ class RpcHandlers:
                 finally:
                     handled(status)
                     seconds.observe(time.perf_counter() - began_s)
+            if not aborts:
+                return error
             metadata = reporter.trailing_metadata(error, request)
             ending = context.abort(status_of(error), message_of(error), metadata)
             # The context keeps the exception that ends the call, and the exception keeps this frame

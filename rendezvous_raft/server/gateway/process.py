@@ -17,7 +17,12 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft.client.relay import ANY, OneRound, Relay, Router, hurry
 from rendezvous_raft.config import Address
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
-from rendezvous_raft.limits import CALL_TIMEOUT_CEILING_MS, LIMIT_RANGES, NodeLimits
+from rendezvous_raft.limits import (
+    CALL_TIMEOUT_CEILING_MS,
+    GRPC_MESSAGE_BYTES_MAX,
+    LIMIT_RANGES,
+    NodeLimits,
+)
 from rendezvous_raft.node.system import RandomIds, SystemClock
 from rendezvous_raft.observability.logs import configure_logs, get_logger
 from rendezvous_raft.observability.metrics import (
@@ -44,6 +49,8 @@ from rendezvous_raft.server.api.health import (
     certificate_checks,
 )
 from rendezvous_raft.server.api.http import listen
+from rendezvous_raft.server.api.http_port import HttpPort
+from rendezvous_raft.server.api.json_api import JsonApi
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
 from rendezvous_raft.server.build import SERVICES, product_version
 from rendezvous_raft.server.gateway.batching import Batching
@@ -99,6 +106,7 @@ class Gateway:
         self._router.home = OneRound(config.endpoints)
         self._problem = "no node has answered yet"
         self._server: grpc.aio.Server | None = None
+        self._port: HttpPort | None = None
         self._security: SecurityReports | None = None
         self._stack = AsyncExitStack()
         self._registry = registry = MetricsRegistry()
@@ -128,9 +136,11 @@ class Gateway:
         )
         self._security = SecurityReports(protection, {"grpc": credentials}, access, self._logger)
         async with AsyncExitStack() as stack:
-            access.start()
-            stack.push_async_callback(access.close)
-            await self._serve_http(stack)
+            metrics = ServerMetrics(
+                self._registry, version=product_version(), python=platform.python_version()
+            )
+            http_credentials = credentials if config.http_tls else None
+            port = self._port = HttpPort(access, http_credentials, metrics.http_connection_refused)
             forwarder = Forwarder(
                 self._router,
                 credentials=files,
@@ -139,6 +149,10 @@ class Gateway:
                 count=lambda shard: self._calls[shard].inc(),
             )
             stack.push_async_callback(forwarder.close)
+            handlers, api = self._handlers(forwarder, access, metrics, port)
+            await self._serve_http(stack, port, api)
+            access.start()
+            stack.push_async_callback(access.close)
             own = await stack.enter_async_context(
                 Relay(self._router, credentials=files, metadata=())
             )
@@ -150,8 +164,9 @@ class Gateway:
                 options=[("grpc.max_connection_age_ms", CONNECTION_AGE_MS)],
             )
             access.connections.listeners.append((address.host, address.port))
-            server.add_generic_rpc_handlers(self._handlers(forwarder, access))
+            server.add_generic_rpc_handlers(handlers)
             await server.start()
+            api.is_started = True
             stack.push_async_callback(server.stop, None)
             checks = asyncio.create_task(self._check_nodes(own))
             stack.push_async_callback(asyncio.wait, [checks])
@@ -162,8 +177,9 @@ class Gateway:
     async def close(self, *, at_once: bool = False) -> None:
         """Refuses new calls, ends waits and streams, and lets the other calls finish."""
         self._drain.give()
-        if self._server is not None:
-            await self._server.stop(None if at_once else self._config.drain_timeout_s)
+        if self._server is not None and self._port is not None:
+            grace_s = None if at_once else self._config.drain_timeout_s
+            await asyncio.gather(self._server.stop(grace_s), self._port.finish_calls(grace_s))
         await self._stack.aclose()
 
     def ready(self) -> HealthReport:
@@ -187,10 +203,9 @@ class Gateway:
         del request
         return True
 
-    def _handlers(self, forwarder: Forwarder, access: Access) -> list[grpc.GenericRpcHandler]:
-        metrics = ServerMetrics(
-            self._registry, version=product_version(), python=platform.python_version()
-        )
+    def _handlers(
+        self, forwarder: Forwarder, access: Access, metrics: ServerMetrics, port: HttpPort
+    ) -> tuple[list[grpc.GenericRpcHandler], JsonApi]:
         reporter = FailureReporter(status=None, logger=self._logger)
         authorizer = Authorizer(access, reporter)
         handlers = RpcHandlers(node=self, metrics=metrics, reporter=reporter, guard=authorizer.call)
@@ -239,7 +254,9 @@ class Gateway:
             handlers.for_service(metadata_service.DESCRIPTOR, rpcs),
             handlers.for_service(admin_service.DESCRIPTOR, admin_rpcs),
             health.handler(authorizer.plain),
-        ]
+        ], JsonApi(
+            rpcs, self._config, handlers=handlers, reporter=reporter, port=port, drain=self._drain
+        )
 
     async def _check_nodes(self, relay: Relay) -> None:
         while True:
@@ -261,7 +278,7 @@ class Gateway:
         status = self._security.status() if self._security else SecurityStatus(Protection(""))
         return {"certificates": [*map(asdict, status.certificates)], "warnings": status.warnings}
 
-    async def _serve_http(self, stack: AsyncExitStack) -> None:
+    async def _serve_http(self, stack: AsyncExitStack, port: HttpPort, api: JsonApi) -> None:
         async def page(request: web.Request) -> web.Response:
             match request.path:
                 case "/readyz":
@@ -275,16 +292,15 @@ class Gateway:
                 case _:
                     return web.Response(text="ok\n")
 
-        application = web.Application(client_max_size=1024)
+        application = web.Application(client_max_size=GRPC_MESSAGE_BYTES_MAX)
+        application.router.add_routes(api.routes())
         for path in ("/livez", "/readyz", "/metrics", "/statusz"):
             application.router.add_get(path, page)
         bind = Address.parse(self._config.http_address)
         listener = stack.enter_context(listen(bind))
         self.http_address = str(Address(bind.host, listener.getsockname()[1]))
-        runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
-        await runner.setup()
-        stack.push_async_callback(runner.cleanup)
-        await web.SockSite(runner, listener).start()
+        stack.push_async_callback(port.close)
+        await port.start(listener, application)
 
 
 async def _refuse(name: str, _request: object, _call: Call) -> None:

@@ -21,9 +21,13 @@ class GatewayConfig(Settings):
     grpc_address: BindAddress = "127.0.0.1:7700"
     """Address to listen on for clients."""
     http_address: BindAddress = "127.0.0.1:7701"
-    """Address to listen on for health and metrics."""
+    """Address to listen on for health, metrics and the JSON API."""
+    http_tls: bool = False
+    """Whether that port uses TLS with the `grpc_tls_*` files, so that callers can have roles."""
     insecure: bool = False
     """Allows plain-text connections from clients on other machines."""
+    insecure_http: bool = False
+    """With `insecure`, also lets other machines call the API on the HTTP port in plain text."""
     grpc_tls_cert: Path | None = None
     """PEM certificate chain with the role `gateway`, which it shows to clients and to nodes."""
     grpc_tls_key: Path | None = None
@@ -47,6 +51,10 @@ class GatewayConfig(Settings):
             raise ValueError(f"{names}: set all or none")
         if self.grpc_tls_crl is not None and not any(tls):
             raise ValueError(f"grpc_tls_crl: needs client certificates; set {names}")
+        if self.http_tls and not any(tls):
+            raise ValueError(f"http_tls: needs {names}")
+        if self.insecure_http and (any(tls) or not self.insecure):
+            raise ValueError("insecure_http: needs insecure=true, and no grpc_tls_cert")
         if any("-----BEGIN" in str(path) for path in tls):
             raise ValueError(f"{names}: must be the names of files, not their contents")
         if not (any(tls) or self.insecure or Address.parse(self.grpc_address).is_loopback):

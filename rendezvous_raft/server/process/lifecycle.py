@@ -128,6 +128,8 @@ class Server:
             await self._stop_all()
             raise
         self.checks.started()
+        if self.http.api is not None:
+            self.http.api.is_started = True
         notice = self.notice()
         self.logger.info("node_started", **asdict(notice))
         return notice
@@ -214,7 +216,8 @@ class Server:
 
     async def _stop_serving(self, grace_s: float | None) -> None:
         """Refuses new calls on every port. Calls in progress get the same time on each."""
-        await asyncio.gather(*(server.stop(grace_s) for server in self.grpc_servers))
+        stops = (server.stop(grace_s) for server in self.grpc_servers)
+        await asyncio.gather(*stops, self.http.port.finish_calls(grace_s))
 
     async def _close_node(self) -> None:
         async with asyncio.timeout(CLOSE_S_MAX):
