@@ -37,6 +37,8 @@ MARKER_TTL_DAYS = 15
 """How long a marker lasts. It must outlive its branch, which can be open for 14 days (V17)."""
 DOCTOR_PREFIX = "rendezvous-doctor-"
 """What the ids of `rendezvous doctor` begin with. A monitor may register only such branches."""
+CHECKPOINT_PREFIX = "rendezvous-checkpoint-"
+"""What the markers begin with that a monitor writes for `/v1/fresh`. They have no branch."""
 MARKER_TTL_S = MARKER_TTL_DAYS * 86_400
 BRANCHES_PER_ITEM_MAX = 16
 """DynamoDB, MongoDB, S3: number of branches that an item lists."""

@@ -21,6 +21,7 @@ from typing import Protocol
 
 import structlog
 
+from rendezvous_raft.markers import CHECKPOINT_PREFIX
 from rendezvous_raft.monitor.pacing import Backoff, raise_if_cancelled
 from rendezvous_raft.monitor.ports import FollowingProbe, MonitorObserver, ProbeError
 from rendezvous_raft.types import BranchId, Service
@@ -184,6 +185,8 @@ class Feeds:
         self, endpoint: str, branch_ids: Sequence[BranchId], *, is_live: bool
     ) -> None:
         for branch_id in branch_ids:
+            if branch_id.startswith(CHECKPOINT_PREFIX):
+                continue
             reports = self._reports.pop(branch_id, frozenset()) | {endpoint}
             is_visible = len(reports) == len(self._statuses)
             if is_visible and branch_id in self._overdue:

@@ -81,6 +81,9 @@ class MonitorMetrics:
             "Closed branches that probes found and the change feeds did not report.",
             ("datastore", "service"),
         )
+        self.fresh_calls = registry.counter(
+            "monitor_fresh_calls", "Calls of /v1/fresh: `visible`, or why not.", ("result",)
+        )
         self._registry = registry
 
     def watch_expiry(self, expires_at_s: Callable[[], float]) -> None:

@@ -309,6 +309,11 @@ class Monitor:
         self._stopping.set()
 
     @property
+    def selection(self) -> Selection:
+        """Which branches it watches."""
+        return self._selection
+
+    @property
     def misconfiguration(self) -> ProbeMisconfigured | None:
         """Why the datastore must not be probed as configured. None if it is fine or unknown."""
         return self._prober.misconfiguration

@@ -1,4 +1,4 @@
-"""Changes datastores for the commands that set them up. Monitors never use it: they only read.
+"""Changes datastores for the commands that set them up. Monitors use it only for checkpoints.
 
 Each class imports its driver when it connects, so that printing a definition needs none.
 """
@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pkgutil import resolve_name
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from rendezvous_raft import markers
@@ -22,6 +22,9 @@ from rendezvous_raft.markers import Layout
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes import sql
 from rendezvous_raft.urls import redis_error_text
+
+if TYPE_CHECKING:
+    from pymongo import AsyncMongoClient
 
 TIMEOUT_S = 60.0
 """For each statement. Another session may hold a lock on the table."""
@@ -201,22 +204,24 @@ class MongoDbPrimary(OrderedPrimary):
             f'db.COLLECTION.createIndex({{"{markers.MONGODB_INDEX}": 1}}, {{sparse: true}})'
         )
 
-    async def write_marker(self, service: str, branch_id: str, rule: object) -> None:
-        """Inserts the document. The URL may name a whole replica set."""
+    def connect(self) -> AsyncMongoClient[Any]:
+        """Returns a client, which the caller closes. The URL may name a whole replica set."""
         from pymongo import AsyncMongoClient
+
+        parts = urlsplit(self.url)
+        is_set = "+" in parts.scheme or "," in parts.netloc or "replicaset" in parts.query.lower()
+        return AsyncMongoClient(
+            self.url, directConnection=None if is_set else True, timeoutMS=5_000, retryWrites=False
+        )
+
+    async def write_marker(self, service: str, branch_id: str, rule: object) -> None:
+        """Inserts the document."""
         from pymongo.errors import PyMongoError
 
         del service, rule
-        parts = urlsplit(self.url)
-        is_set = "+" in parts.scheme or "," in parts.netloc or "replicaset" in parts.query.lower()
         marker = {"_id": branch_id, markers.MONGODB_WRITTEN_AT: datetime.now(UTC)}
         try:
-            async with AsyncMongoClient[Any](
-                self.url,
-                directConnection=None if is_set else True,
-                timeoutMS=5_000,
-                retryWrites=False,
-            ) as client:
+            async with self.connect() as client:
                 collection = client[self.database][markers.MARKER_TABLE]
                 await collection.insert_one(marker)
                 await collection.find_one(branch_id)

@@ -21,9 +21,11 @@ from rendezvous_raft.config import Address, ConfigError
 from rendezvous_raft.host_names import HostNames
 from rendezvous_raft.installation import install_command
 from rendezvous_raft.monitor.certificate import MonitorCertificates
+from rendezvous_raft.monitor.checkpoint_writers import WRITERS
+from rendezvous_raft.monitor.checkpoints import Checkpoints
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor
-from rendezvous_raft.monitor.ports import Probe, ProbeMisconfigured
+from rendezvous_raft.monitor.ports import Probe, ProbeMisconfigured, Selection
 from rendezvous_raft.monitor.sdk import SdkClient, SdkMetadataService
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
 from rendezvous_raft.monitor.status_page import StatusPage, StatusSources
@@ -148,8 +150,9 @@ class MonitorProcess:
             self._monitors = self._build(metrics, stack)
             if self._stopping:
                 return
+            checkpoints = self._build_checkpoints(stack)
             sources = StatusSources(
-                self._monitors, registry, metrics, self._config.masked(), certificates
+                self._monitors, registry, metrics, self._config.masked(), certificates, checkpoints
             )
             if self._config.http_address is not None:
                 page = StatusPage(sources)
@@ -158,12 +161,15 @@ class MonitorProcess:
             _log.info("monitor_started", watches=len(self._monitors), http_port=self.http_port)
             async with asyncio.TaskGroup() as tasks:
                 running = [tasks.create_task(monitor.run()) for monitor in self._monitors]
-                checking = tasks.create_task(self._refuse_useless_configuration())
-                logging = tasks.create_task(certificates.keep_logging())
+                beside = [
+                    tasks.create_task(self._refuse_useless_configuration()),
+                    tasks.create_task(certificates.keep_logging()),
+                    *(tasks.create_task(one.run()) for one in checkpoints.values()),
+                ]
                 self._started.set()
                 await asyncio.wait(running)
-                checking.cancel()
-                logging.cancel()
+                for task in beside:
+                    task.cancel()
         _log.info("monitor_stopped")
 
     async def _refuse_useless_configuration(self) -> None:
@@ -195,6 +201,19 @@ class MonitorProcess:
                 )
             )
         return monitors
+
+    def _build_checkpoints(self, stack: AsyncExitStack) -> dict[Selection, Checkpoints]:
+        found = {}
+        for watch in (one for one in self._config.watch if one.checkpoint_url):
+            try:
+                writer = WRITERS[watch.probe.kind](watch.checkpoint_url, watch.probe)
+            except (ProbeMisconfigured, ValueError) as error:
+                place = f"watch of {watch.service} in {watch.region}: checkpoint_url"
+                raise ConfigError((f"{place}: {hide_passwords(str(error))}",)) from None
+            # With a probe of its own, a web request never waits behind a batch of branches.
+            found[watch.to_selection()] = checkpoints = Checkpoints(writer, build_probe(watch))
+            stack.push_async_callback(checkpoints.close)
+        return found
 
 
 def build_probe(watch: WatchConfig) -> Probe:

@@ -37,6 +37,7 @@ from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.inputs import parse_keyword, with_known_keys
 from rendezvous_raft.limits import NAME_BYTES_MAX, SUBSCRIPTION_TAGS_MAX
 from rendezvous_raft.markers import COMPAT_TABLE, MARKER_PREFIX, S3_MARKER_PREFIX, Layout
+from rendezvous_raft.monitor.checkpoint_writers import WRITERS
 from rendezvous_raft.monitor.monitor import PROBES_PER_SECOND
 from rendezvous_raft.monitor.ports import Probe, Selection
 from rendezvous_raft.monitor.probes.union import unite
@@ -305,6 +306,21 @@ class WatchConfig(SettingsTable):
     probe: ProbeConfig
     primary_url: Annotated[str, AfterValidator(normalize_url), Field(repr=False)] = ""
     """Where `rendezvous doctor` writes its marker. Monitors never connect to it."""
+    checkpoint_url: Annotated[str, AfterValidator(normalize_url), Field(repr=False)] = ""
+    """The primary, to which `/v1/fresh` writes its markers. Empty: the monitor only reads."""
+
+    @model_validator(mode="after")
+    def _check_checkpoints(self) -> Self:
+        probe = self.probe
+        if not self.checkpoint_url:
+            return self
+        if probe.kind not in WRITERS:
+            raise ValueError(f"checkpoint_url: only {', '.join(WRITERS)} replicate in order")
+        if self.checkpoint_url.partition("://")[0] not in DATASTORES[probe.kind].schemes:
+            raise ValueError(f"checkpoint_url: must be a URL of {probe.kind}")
+        if probe.layout.is_compat or not getattr(probe, "check_commit_order", True):
+            raise ValueError("checkpoint_url: remove probe.layout and probe.check_commit_order")
+        return self
 
     def to_selection(self) -> Selection:
         """Converts the entry to the type that the monitor uses."""
@@ -330,7 +346,7 @@ class MonitorConfig(Settings):
     """PEM file with the monitor's certificate, for nodes that require one."""
     tls_key: str = ""
     http_address: HostPort | None = DEFAULT_HTTP_ADDRESS
-    """Address to listen on for /livez, /readyz, /statusz and /metrics. None turns them off."""
+    """Address to listen on for health, status, metrics and /v1/fresh. None turns them off."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     log_format: Literal["json", "console"] = "json"
 

@@ -1,20 +1,25 @@
-"""Serves the HTTP endpoints of a monitor process: health, metrics and pending branches."""
+"""Serves the HTTP endpoints of a monitor process: health, metrics, status and `/v1/fresh`."""
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from aiohttp import web
 
 from rendezvous_raft.config import Address
+from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable, UnknownName
 from rendezvous_raft.monitor.certificate import MonitorCertificates
+from rendezvous_raft.monitor.checkpoints import Checkpoints
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor, MonitorStatistics
+from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.observability.metrics import CONTENT_TYPE, MetricsRegistry
+from rendezvous_raft.protocol.hooks import BACKLOG, HEADER_BYTES_MAX, LINE_BYTES_MAX, HookQuery
 
 PENDING_SHOWN_MAX = 1_000
 """Largest number of pending branches that /statusz lists, for all monitors together (M13)."""
@@ -30,10 +35,12 @@ class StatusSources:
     metrics: MonitorMetrics
     settings: dict[str, object]
     certificates: MonitorCertificates
+    checkpoints: Mapping[Selection, Checkpoints] = dataclasses.field(default_factory=dict)
+    """Of the entries with a `checkpoint_url`."""
 
 
 class StatusPage:
-    """Serves /livez, /readyz, /metrics and /statusz. None of them changes anything."""
+    """Serves /livez, /readyz, /metrics and /statusz, which change nothing, and /v1/fresh."""
 
     def __init__(self, sources: StatusSources) -> None:
         self._sources = sources
@@ -45,10 +52,17 @@ class StatusPage:
         Raises:
             OSError: The address is in use or does not belong to this machine.
         """
-        runner = web.AppRunner(self.application(), access_log=None, shutdown_timeout=1.0)
+        runner = web.AppRunner(
+            self.application(),
+            access_log=None,
+            shutdown_timeout=1.0,
+            handler_cancellation=True,
+            max_line_size=LINE_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+        )
         self._runner = runner
         await runner.setup()
-        await web.TCPSite(runner, address.host, address.port).start()
+        await web.TCPSite(runner, address.host, address.port, backlog=BACKLOG).start()
         return int(runner.addresses[0][1])
 
     async def close(self) -> None:
@@ -64,6 +78,7 @@ class StatusPage:
         application.router.add_get("/readyz", self.readyz)
         application.router.add_get("/metrics", self.metrics)
         application.router.add_get("/statusz", self.statusz)
+        application.router.add_route("*", "/v1/fresh", self.fresh)
         return application
 
     async def livez(self, request: web.Request) -> web.Response:
@@ -120,6 +135,51 @@ class StatusPage:
             content_type="application/json",
             headers=_HEADERS,
         )
+
+    async def fresh(self, request: web.Request) -> web.Response:
+        """Answers 200 when the replicas have all that was committed before the call arrived.
+
+        `protocol/hooks.py` has the other statuses. The method of the call is ignored.
+        """
+        status = 400
+        try:
+            query = HookQuery.parse(request.rel_url.raw_query_string)
+            if not query.timeout_s:
+                raise InvalidArgument.for_field("timeout", "must be above 0")
+            status = 503
+            waits = [one.wait(query.timeout_s) for one in self._checkpoints_for(query)]
+            for failure in filter(None, await asyncio.gather(*waits, return_exceptions=True)):
+                raise failure
+        except RendezvousError as error:
+            self._sources.metrics.fresh_calls.labels(
+                error.details.get("evidence", error.code)
+            ).inc()
+            body = {"code": error.code, "message": error.message, "details": error.details}
+            return web.json_response(body, status=status, headers=_HEADERS)
+        self._sources.metrics.fresh_calls.labels("visible").inc()
+        return web.Response(text="visible\n", headers=_HEADERS)
+
+    def _checkpoints_for(self, query: HookQuery) -> list[Checkpoints]:
+        """Returns those of every entry that a query selects. Raises if one has none."""
+        watched, found = [monitor.selection for monitor in self._sources.monitors], []
+        for service in query.services or ("",):
+            selected = [
+                one
+                for one in watched
+                if service in {"", one.service} and query.region in {"", one.region}
+            ]
+            if not selected:
+                names = ", ".join(dict.fromkeys(f"{one.service}/{one.region}" for one in watched))
+                asked = f"{service or '*':.128}/{query.region or '*':.128}"
+                raise UnknownName(f"this monitor does not watch {asked!r}, but only {names}")
+            for one in selected:
+                if one not in self._sources.checkpoints:
+                    raise Unavailable(
+                        f"the [[watch]] of {one.service} in {one.region} has no checkpoint_url; set"
+                        " it to the URL of the primary"
+                    )
+                found.append(self._sources.checkpoints[one])
+        return found
 
     def _statistics(self) -> list[MonitorStatistics]:
         return [monitor.statistics() for monitor in self._sources.monitors]

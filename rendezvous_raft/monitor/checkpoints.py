@@ -1,0 +1,211 @@
+"""Finds out when the replicas of a region have everything that their primary has committed.
+
+A checkpoint is a marker without data. Replicas apply changes in order, so a replica with the
+checkpoint has each commit from before the checkpoint began. A caller therefore never joins a
+checkpoint that has begun. It joins the next one, together with all who arrive in the meantime.
+
+One task writes the checkpoints, one after the other, and a second one probes for them. The next
+checkpoint does not wait for the replicas to show the last, so a caller pays the lag only once.
+Neither task needs a cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import structlog
+
+from rendezvous_raft.errors import DeadlineExceeded, Overloaded, Unavailable
+from rendezvous_raft.markers import CHECKPOINT_PREFIX
+from rendezvous_raft.monitor.pacing import Wakeup, raise_if_cancelled
+from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
+from rendezvous_raft.types import BranchId
+from rendezvous_raft.urls import hide_passwords
+
+if TYPE_CHECKING:
+    from rendezvous_raft.monitor.checkpoint_writers import CheckpointWriter
+    from rendezvous_raft.monitor.ports import Probe
+
+CALLERS_MAX = 500
+"""Callers that wait for one datastore. Each has a connection, and the probes need some too."""
+SPACING_S = 0.005
+"""Between the beginnings of two checkpoints, so that a primary gets at most 200 per second."""
+PAUSE_S_MIN, PAUSE_SHARE, PAUSE_S_MAX = 0.001, 0.1, 0.05
+"""Between two probes: a share of the age of the oldest checkpoint, within these bounds."""
+RETRY_S = 0.1
+"""The pause after a datastore has failed."""
+ANSWER_S = 5.0
+"""How long a datastore may take for one step."""
+ROLE_VALID_S = 5.0
+"""How long the server of the checkpoints counts as a primary before it is asked again."""
+DELETED_AT_ONCE = 100
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class _Checkpoint:
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    callers: int = 0
+    began_s: float = 0.0
+    failure: str = ""
+    """Why it was not written."""
+
+
+class Checkpoints:
+    """The checkpoints of one `watch` entry. They own the writer and the probe."""
+
+    def __init__(self, writer: CheckpointWriter, probe: Probe) -> None:
+        self._writer = writer
+        self._probe = probe
+        self._next = _Checkpoint()
+        """The one that has not begun."""
+        self._written: dict[BranchId, _Checkpoint] = {}
+        """Those that the replicas have not shown yet, oldest first."""
+        self._unneeded: list[BranchId] = []
+        self._callers = 0
+        self._wanted, self._sent = Wakeup(), Wakeup()
+        self._role_known_s = -math.inf
+        self._is_checked = False
+        self._probe_failure = ""
+        self._logged: dict[str, str] = {}
+
+    async def wait(self, timeout_s: float) -> None:
+        """Blocks until all replicas have what the primary had committed before this call.
+
+        Raises:
+            DeadlineExceeded: A replica is late or does not answer, or the primary is slow.
+            Unavailable: The checkpoint could not be written.
+            Overloaded: Too many callers wait.
+        """
+        if self._callers >= CALLERS_MAX:
+            raise Overloaded(f"{CALLERS_MAX} calls wait for these replicas already")
+        checkpoint = self._next
+        checkpoint.callers += 1
+        self._callers += 1
+        self._wanted.ring()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await checkpoint.ended.wait()
+        except TimeoutError:
+            cause = "the primary has not confirmed it"
+            if checkpoint in self._written.values():
+                cause = self._probe_failure or f"one of {', '.join(self._probe.endpoints)} is late"
+            raise DeadlineExceeded(
+                f"the replicas did not show a checkpoint within {timeout_s:g} s: {cause}",
+                details={"evidence": "timeout"},
+            ) from None
+        finally:
+            checkpoint.callers -= 1
+            self._callers -= 1
+        if checkpoint.failure:
+            raise Unavailable(f"no checkpoint was written to checkpoint_url: {checkpoint.failure}")
+
+    async def run(self) -> None:
+        """Serves the callers of `wait` until it is cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_writing())
+            tasks.create_task(self._keep_probing())
+
+    async def close(self) -> None:
+        """Deletes the remaining checkpoints, and closes the connections. Call it after `run`."""
+        self._unneeded += self._written
+        await self._delete()
+        await self._writer.close()
+        await self._probe.close()
+
+    async def _keep_writing(self) -> None:
+        while True:
+            raise_if_cancelled()
+            if not self._next.callers:
+                await self._wanted.wait_until(None)
+                continue
+            checkpoint, self._next = self._next, _Checkpoint()
+            checkpoint.began_s = _now()
+            # The first attempt may only find out that an idle connection has broken.
+            checkpoint.failure = await self._write(checkpoint) and await self._write(checkpoint)
+            self._report("checkpoint_failed", checkpoint.failure)
+            if checkpoint.failure:
+                checkpoint.ended.set()
+            elif len(self._unneeded) >= DELETED_AT_ONCE:
+                await self._delete()
+            pause_s = RETRY_S if checkpoint.failure else checkpoint.began_s + SPACING_S - _now()
+            await asyncio.sleep(pause_s)
+
+    async def _write(self, checkpoint: _Checkpoint) -> str:
+        """Returns why the checkpoint may not have been written, or an empty text."""
+        # The id has no time in it, so no horizon can stand in for the marker.
+        marker = BranchId(CHECKPOINT_PREFIX + secrets.token_hex(16))
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                if _now() > self._role_known_s + ROLE_VALID_S:
+                    await self._writer.check_role()
+                    self._role_known_s = _now()
+                await self._writer.write(marker)
+        except Exception as error:  # noqa: BLE001 - each driver has its own errors
+            self._role_known_s = -math.inf
+            return _explain(error)
+        self._written[marker] = checkpoint
+        self._sent.ring()
+        return ""
+
+    async def _delete(self) -> None:
+        markers, self._unneeded = self._unneeded, []
+        try:
+            if markers:
+                await asyncio.wait_for(self._writer.delete(markers), ANSWER_S)
+        except Exception as error:  # noqa: BLE001 - they remain like any old marker
+            self._report("checkpoints_not_deleted", _explain(error))
+
+    async def _keep_probing(self) -> None:
+        while True:
+            raise_if_cancelled()
+            for marker in [one for one in self._written if not self._written[one].callers]:
+                del self._written[marker]
+                self._unneeded.append(marker)
+            if not self._written:
+                await self._sent.wait_until(None)
+                continue
+            self._probe_failure = await self._look()
+            self._report("checkpoint_probe_failed", self._probe_failure)
+            if oldest := next(iter(self._written.values()), None):
+                pause_s = min(
+                    max(PAUSE_SHARE * (_now() - oldest.began_s), PAUSE_S_MIN), PAUSE_S_MAX
+                )
+                await asyncio.sleep(RETRY_S if self._probe_failure else pause_s)
+
+    async def _look(self) -> str:
+        """Ends the checkpoints that all replicas have. Returns why one gave no answer."""
+        pending = [PendingBranch(one) for one in self._written][: self._probe.batch_max]
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                if not self._is_checked:
+                    await self._probe.check()
+                    self._is_checked = True
+                result = await self._probe.find_many(pending)
+        except Exception as error:  # noqa: BLE001 - a bug in a driver must not stop the monitor
+            return _explain(error)
+        for marker in result.visible.intersection(self._written):
+            self._written.pop(marker).ended.set()
+            self._unneeded.append(marker)
+        return next((_explain(report.error) for report in result.reports if report.error), "")
+
+    def _report(self, event: str, failure: str) -> None:
+        """Logs a failure unless it is the last one again. Proxies drop the body of an answer."""
+        if failure and self._logged.get(event) != failure:
+            _log.warning(event, endpoints=self._probe.endpoints, error=failure)
+        self._logged[event] = failure
+
+
+def _explain(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer within {ANSWER_S:g} s"
+    return hide_passwords(str(error) if isinstance(error, ProbeError) else f"{error!r}")
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
