@@ -1,0 +1,269 @@
+"""The hooks with real datastores, and with the proxies as docs/proxies.md configures them."""
+
+from __future__ import annotations
+
+import asyncio
+import grp
+import os
+import pwd
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from pkgutil import resolve_name
+
+import aiohttp
+import pytest
+
+from rendezvous_raft import AsyncClient
+from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.devcluster.stores.geo import GeoStoreError
+from rendezvous_raft.devcluster.topology import free_ports
+from rendezvous_raft.monitor.runner import MonitorProcess
+from rendezvous_raft.monitor.settings import MonitorConfig
+from rendezvous_raft.server.build import build_server
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+GUIDE = (Path(__file__).parents[2] / "docs" / "proxies.md").read_text()
+STORES = {
+    "redis": "redis:RedisStore",
+    "postgres": "sql:PostgresStore",
+    "mysql": "sql:MysqlStore",
+    "mongodb": "mongodb:MongoDbStore",
+}
+SERVICE = r"""
+// Writes to the primary, reads from the replica, and knows nothing of Rendezvous.
+const [port, primary, replica] = process.argv.slice(1).map(Number);
+const redis = (at, command) => new Promise((resolve) => {
+  const link = require("net").connect(at, "127.0.0.1", () => link.write(`${command}\r\n`));
+  link.once("data", (answer) => { resolve(String(answer)); link.end(); });
+});
+require("http").createServer(async (request, response) => {
+  for await (const _ of request);
+  const key = `post:${request.url.split("?")[0].slice(1)}`;
+  if (request.method === "POST") await redis(primary, `SET ${key} text`);
+  else if (await redis(replica, `EXISTS ${key}`) !== ":1\r\n") response.statusCode = 404;
+  response.end("service");
+}).listen(port, "127.0.0.1");
+"""
+PROXIES = pytest.mark.parametrize(
+    "proxy", ["nginx", pytest.param("traefik", marks=pytest.mark.long)]
+)
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not await condition():
+            await asyncio.sleep(0.02)  # tidy: allow sleeping-tests: polls a real server
+
+
+class Site:
+    """A datastore with a replica in `us`, its monitor, and what else a test starts."""
+
+    def __init__(self, stack):
+        self.stack = stack
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.directory.chmod(0o711)  # servers drop the rights of root
+
+    async def start(self, kind="redis", *, node="", primary="eu"):
+        store_type = resolve_name(f"rendezvous_raft.devcluster.stores.{STORES[kind]}")
+        try:
+            store = store_type(self.directory, one_way_s=0.01)
+            self.store = await self.stack.enter_async_context(store)
+        except GeoStoreError as error:
+            if "not installed" in str(error):
+                pytest.skip(str(error))
+            raise
+        self.stack.callback(store.link.heal)
+        self.http = await self.stack.enter_async_context(aiohttp.ClientSession())
+        return await self.start_monitor(node, primary)
+
+    async def start_monitor(self, node="", primary="eu"):
+        watch = {"service": "posts", "region": "us", "probe": self.store.probe_settings("us")}
+        url = self.store.probe_settings(primary)["endpoints"][0]
+        self.monitor = MonitorProcess(
+            MonitorConfig(
+                endpoints=[node or self.silent_address()],  # `/v1/fresh` needs no cluster
+                http_address="127.0.0.1:0",
+                watch=[watch | {"checkpoint_url": url}, watch | {"service": "likes"}],
+            )
+        )
+        self.running = asyncio.create_task(self.monitor.run())
+        self.stack.push_async_callback(asyncio.wait, [self.running])
+        self.stack.callback(self.monitor.stop)
+        await self.monitor.wait_started()
+
+        async def is_connected():  # pymongo leaks the socket of a connection that is cancelled
+            found = [one.statistics() for one in self.monitor.monitors]
+            return all(feed.works for one in found for feed in one.feeds)
+
+        await until(is_connected)
+        return f"127.0.0.1:{self.monitor.http_port}"
+
+    def silent_address(self):
+        """Returns an address that takes connections and never answers."""
+        listener = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+    async def call(self, address, path, method="GET", **options):
+        async with self.http.request(method, f"http://{address}{path}", **options) as response:
+            return response.status, await response.text()
+
+    async def run(self, address, program, *arguments):
+        if not shutil.which(program):
+            pytest.skip("needs traefik" if program == "traefik" else f"{program} is not installed")
+        process = subprocess.Popen([program, *map(str, arguments)], stdin=subprocess.DEVNULL)
+        self.stack.callback(process.wait)
+        self.stack.callback(process.terminate)
+
+        async def answers():
+            assert process.poll() is None
+            with suppress(aiohttp.ClientConnectionError):
+                return (await self.call(address, "/none"))[1] == "service"
+
+        await until(answers)
+        return address
+
+    async def service(self):
+        (port,) = free_ports(1)
+        ports = [self.store.server(region).port for region in self.store.regions]
+        return await self.run(f"127.0.0.1:{port}", "node", "-e", SERVICE, port, *ports)
+
+    async def proxy(self, name, service, hook, *, timeout="30s", limit="40s", path="/v1/fresh?"):
+        """Starts a proxy with the guide's configuration, but other addresses and timeouts."""
+        home = Path(tempfile.mkdtemp(dir=self.directory))
+        web, inner = (f"127.0.0.1:{port}" for port in free_ports(2))
+        addresses = {"8080": web, "8081": inner, "3000": service, "7690": hook}
+        section = rf"(?si)### {name}\n.*?(?:```\n(.*?)\n```\n\n)?```\w+\n(.*?)```"
+        command, text = re.search(section, GUIDE).groups("")
+        text = text.replace("timeout=1s", f"timeout={timeout}").replace("/v1/fresh?", path)
+        text = re.sub(r" (2s|500ms)\b", f" {limit}", text).replace("/var/log/nginx", str(home))
+        command, text = (
+            re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses[found[1]], one)
+            for one in (command, text)
+        )
+        self.log = home / "without-evidence.log"
+        if name == "traefik":
+            (home / "routes.yaml").write_text(text)
+            flags = command.replace("routes.yaml", f"{home}/routes.yaml").split()
+            return await self.run(web, *flags, "--global.checkNewVersion=false")
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        paths = "".join(f"{kind}_temp_path {home}/{kind};" for kind in kinds)
+        user = f"user {pwd.getpwuid(os.getuid()).pw_name} {grp.getgrgid(os.getgid()).gr_name};"
+        (home / "nginx.conf").write_text(
+            f"{user} daemon off; master_process off; pid {home}/pid; events {{}}"
+            f" http {{ access_log off; {paths}\n{text} }}"
+        )
+        return await self.run(web, "nginx", "-e", "stderr", "-c", home / "nginx.conf")
+
+
+@pytest.fixture
+async def site():
+    async with AsyncExitStack() as stack:
+        yield Site(stack)
+
+
+@PROXIES
+async def test_a_node_service_misses_its_data_only_without_the_hook(site, proxy):
+    hook, service = await site.start(), await site.service()
+    guarded = await site.proxy(proxy, service, hook)
+    site.store.link.cut()
+    assert (await site.call(service, "/first", "POST"))[0] == 200
+    assert (await site.call(service, "/first"))[0] == 404
+    read = asyncio.create_task(site.call(guarded, "/first?service=other"))
+    assert (await site.call(hook, "/v1/fresh?service=posts&timeout=0.2"))[0] == 503
+    assert not read.done()
+    site.store.link.heal()
+    assert (await read)[0] == 200
+
+    async def user(name):
+        for number in range(5):
+            await site.call(guarded, f"/{name}-{number}", "POST", data=b"text")
+            assert await site.call(guarded, f"/{name}-{number}") == (200, "service")
+
+    await asyncio.gather(*map(user, range(10)))
+    assert proxy != "nginx" or not site.log.read_text()
+
+
+@PROXIES
+async def test_no_outage_fails_a_request(site, proxy):
+    hook, service = await site.start(), await site.service()
+    stuck = await site.proxy(proxy, service, hook, timeout="100ms")
+    site.store.link.cut()
+    assert await site.call(stuck, "/a", "POST", data=b"text") == (200, "service")
+    assert await site.call(stuck, "/a") == (404, "service")
+    assert "timeout" in (await site.call(hook, "/metrics"))[1]
+    site.monitor.stop()
+    await site.running
+    assert await site.call(stuck, "/a", "POST", data=b"text") == (200, "service")
+    assert proxy != "nginx" or "POST /a" in site.log.read_text()
+    hanging = await site.proxy(proxy, service, site.silent_address(), limit="100ms")
+    assert await site.call(hanging, "/a", "POST", data=b"text") == (200, "service")
+
+
+@PROXIES
+async def test_the_proxy_passes_the_context_to_a_node(site, proxy):
+    node = await build_server(NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0"))
+    await node.start()
+    site.stack.push_async_callback(node.close)
+    await site.start(node=node.grpc_address)
+    service = await site.service()
+    guarded = await site.proxy(proxy, service, node.http_address, path="/v1/wait?region=us&")
+    client = await site.stack.enter_async_context(AsyncClient(node.grpc_address))
+    branch = await client.register_branch("posts", regions=["us"], request_id="r")
+    site.store.link.cut()
+    await site.store.write("a", b"text", branch.branch_id)
+    assert await site.call(guarded, "/a") == (404, "service")  # no context
+    headers = {"rendezvous-context": f"1;r=r;v={branch.revision}", "Origin": "http://shop.example"}
+    read = asyncio.create_task(site.call(guarded, "/a", headers=headers))
+
+    async def is_waiting():
+        return node.node.statistics().waits_in_progress
+
+    await until(is_waiting)
+    site.store.link.heal()
+    assert await read == (200, "service")
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["postgres", *(pytest.param(one, marks=pytest.mark.long) for one in ("mysql", "mongodb"))],
+)
+async def test_each_datastore_has_checkpoints(site, kind, logs):
+    hook, store = await site.start(kind), site.store
+    store.link.cut()
+    await store.write("first", b"text", None)
+    status, body = await site.call(hook, "/v1/fresh?service=posts&timeout=300ms")
+    assert (status, "timeout" in body) == (503, True)
+    store.link.heal()
+    for number in range(5):
+        await store.write(f"post-{number}", b"text", None)
+        assert await site.call(hook, "/v1/fresh?service=posts&timeout=60") == (200, "visible\n")
+        assert await store.read("us", f"post-{number}") == b"text"
+    site.monitor.stop()
+    await site.running
+    assert "checkpoints_not_deleted" not in [line["event"] for line in logs]
+    mistaken = await site.start_monitor(primary="us")
+    status, body = await site.call(mistaken, "/v1/fresh?service=posts&timeout=60")
+    assert (status, "no checkpoint was written" in body) == (503, True)
+
+
+async def test_fresh_names_the_mistakes_of_a_setup(site):
+    hook = await site.start(primary="us")
+    for query, status, cause in [
+        ("service=posts&timeout=60", 503, "is a replica"),
+        ("service=post", 503, "only posts/us, likes/us"),
+        ("service=posts&region=eu", 503, "does not watch"),
+        ("service=likes", 503, "has no checkpoint_url"),
+        ("", 503, "has no checkpoint_url"),
+        ("service=posts&timeout=soon", 400, "timeout"),
+        ("service=posts&timeout=0", 400, "above 0"),
+        ("services=posts", 400, "service"),
+        (f"service=likes&path=/{'a' * 50_000}?services=b", 503, "has no checkpoint_url"),
+    ]:
+        found, body = await site.call(hook, f"/v1/fresh?{query}", "POST")
+        assert (found, cause in body) == (status, True), query
