@@ -163,9 +163,8 @@ class HttpServer:
         application = web.Application(client_max_size=GRPC_MESSAGE_BYTES_MAX, middlewares=[guard])
         for path, route in ROUTES.items():
             application.router.add_get(path, getattr(self, route.handler))
-        if self.api is not None and self._hook is not None:
-            application.router.add_routes(self.api.routes())
-            application.router.add_route("*", wait_hook.PATH, self._hook.serve)
+        application.router.add_routes(json_api.routes(self.call))
+        application.router.add_route("*", wait_hook.PATH, self.wait)
         return application
 
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -207,6 +206,16 @@ class HttpServer:
     def _console(self) -> Survey:
         self._metadata_store()
         return cast("Survey", self._survey)
+
+    async def call(self, request: web.Request) -> web.Response:
+        """Answers a call of the metadata service."""
+        self._metadata_store()
+        return await cast("json_api.JsonApi", self.api).serve(request)
+
+    async def wait(self, request: web.Request) -> web.Response:
+        """Answers a proxy."""
+        self._metadata_store()
+        return await cast("wait_hook.WaitHook", self._hook).serve(request)
 
     async def index(self, request: web.Request) -> web.Response:
         """Answers with links to the other pages."""

@@ -29,6 +29,7 @@ from rendezvous_raft.server.api.metadata_service import DESCRIPTOR
 from rendezvous_raft.server.api.rpcs import IDEMPOTENCY_KEY
 
 if TYPE_CHECKING:
+    from aiohttp.typedefs import Handler
     from google.protobuf.message import Message
 
     from rendezvous_raft.config import NodeConfig
@@ -57,6 +58,11 @@ INLINE_BYTES_MAX = 4_096
 _OF_BROWSERS = ("Origin", "Sec-Fetch-Site")
 """A browser sends `Origin` with every POST, also to the page's own site. No script can drop it."""
 _OF_PROXIES = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+
+
+def routes(serve: Handler) -> list[web.RouteDef]:
+    """Returns a route for each method, and one for the OpenAPI document, which is public."""
+    return [web.get(OPENAPI_PATH, _document), *(web.post(path, serve) for path in METHODS)]
 
 
 class JsonApi:
@@ -95,14 +101,7 @@ class JsonApi:
         """Whether only programs on this machine may call."""
         self._converting = asyncio.Lock()
 
-    def routes(self) -> list[web.RouteDef]:
-        """Returns a route for each method, and one for the OpenAPI document, which is public."""
-        return [
-            web.get(OPENAPI_PATH, _document),
-            *(web.post(path, self._serve) for path in METHODS),
-        ]
-
-    async def _serve(self, request: web.Request) -> web.Response:
+    async def serve(self, request: web.Request) -> web.Response:
         """Answers a call of one of `METHODS`, with its response or with a `Failure`."""
         method, message = METHODS[request.path], None
         try:

@@ -50,7 +50,7 @@ from rendezvous_raft.server.api.health import (
 )
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.api.http_port import HttpPort
-from rendezvous_raft.server.api.json_api import JsonApi
+from rendezvous_raft.server.api.json_api import JsonApi, routes
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, RpcHandlers
 from rendezvous_raft.server.build import SERVICES, product_version
 from rendezvous_raft.server.gateway.batching import Batching
@@ -293,7 +293,7 @@ class Gateway:
                     return web.Response(text="ok\n")
 
         application = web.Application(client_max_size=GRPC_MESSAGE_BYTES_MAX)
-        application.router.add_routes(api.routes())
+        application.router.add_routes(routes(api.serve))
         for path in ("/livez", "/readyz", "/metrics", "/statusz"):
             application.router.add_get(path, page)
         bind = Address.parse(self._config.http_address)
