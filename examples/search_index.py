@@ -1,12 +1,13 @@
 """A search page that waits until a worker has indexed the post that its user has just written.
 
-Run each command in its own terminal. The last one writes a post, and follows the redirect:
+Run each command in its own terminal, the last three in `examples`. The last one writes a post, and
+follows the redirect:
 
     rendezvous dev
-    rendezvous run --rules examples/search_index.toml celery --workdir examples -A search_index.queue worker
-    rendezvous run --rules examples/search_index.toml flask --app examples/search_index run
+    rendezvous run --rules search_index.toml celery --app search_index.queue worker
+    rendezvous run --rules search_index.toml flask --app search_index run
     curl --location --cookie "" --data text=hello http://127.0.0.1:5000/posts
-"""  # noqa: E501
+"""
 
 import sqlite3
 import tempfile

@@ -166,15 +166,16 @@ def test_the_worker_reads_the_post_after_it_has_arrived(directory: Path) -> None
         assert "is b'Hello!'" in "".join(read)
 
 
+@pytest.mark.usefixtures("directory")
 def test_the_search_finds_the_post_of_a_browser_and_of_an_api_client(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     worker, site, curl = commands_of("search_index.py")
     port = str(free_ports(1)[0])
     monkeypatch.setenv("FLASK_RUN_PORT", port)
     monkeypatch.setenv("RENDEZVOUS_ENDPOINTS", os.environ["EU_NODE"])
     url = shlex.split(curl)[-1].replace("5000", port)
-    with running(worker, directory) as jobs, running(site, directory) as lines:
+    with running(worker, EXAMPLES) as jobs, running(site, EXAMPLES) as lines:
         line_with("[queues]", jobs)
         line_with("Running on", lines)
         with httpx.Client(timeout=30) as browser:
