@@ -47,7 +47,7 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
 def new_request() -> Session:
     """Returns the session of a request that begins here."""
     request_id = _ids.request_id()
-    known = _routers and [routes.router for one in _routers if (routes := one())]
+    known = [routes.router for one in _routers if (routes := one())] if _routers else []
     if known and (routers := [router for router in known if router and router.map.version]):
         newest = max(routers, key=lambda router: router.map.version)
         request_id = newest.place(request_id, *routers)
