@@ -164,6 +164,8 @@ class Connections:
     ) -> None:
         self.metadata = metadata
         self.router = router
+        self.is_green = False
+        """Whether greenlets use them. A shared stream would block all of these."""
         self._open_channel = open_channel
         self._files = files
         self.reloaded_at = -math.inf

@@ -13,11 +13,11 @@ import heapq
 import itertools
 import logging
 import os
+import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
@@ -138,15 +138,15 @@ class Scheduler:
     def __init__(self, name: str) -> None:
         self._name = name
         self._numbers = itertools.count()
-        self._inboxes: dict[int, SimpleQueue[_Due]] = {}
+        self._inboxes: dict[int, queue.SimpleQueue[_Due]] = {}
 
-    def start(self) -> SimpleQueue[_Due]:
+    def start(self) -> queue.SimpleQueue[_Due]:
         """Starts the thread unless it runs. Raises `RuntimeError` if the process cannot."""
         pid = os.getpid()
         inbox = self._inboxes.get(pid)
         if inbox is None:
-            new: SimpleQueue[_Due]
-            new = SimpleQueue()  # tidy: allow unbounded-queues: the calls in progress are limited
+            new: queue.SimpleQueue[_Due]
+            new = queue.SimpleQueue()  # tidy: allow unbounded-queues: calls in progress are limited
             threading.Thread(target=self._run, args=(new,), name=self._name, daemon=True).start()
             inbox = self._inboxes.setdefault(pid, new)
         return inbox
@@ -161,7 +161,7 @@ class Scheduler:
 
     call_soon = call_soon_threadsafe
 
-    def _run(self, inbox: SimpleQueue[_Due]) -> None:
+    def _run(self, inbox: queue.SimpleQueue[_Due]) -> None:
         due: list[_Due] = []
         while True:
             left_s = due[0][0] - time.monotonic() if due else None
@@ -170,7 +170,7 @@ class Scheduler:
                 continue
             try:
                 heapq.heappush(due, inbox.get(timeout=left_s))
-            except Empty:
+            except queue.Empty:
                 continue
 
 

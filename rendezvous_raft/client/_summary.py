@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
+import time
 from collections.abc import Callable, Iterable, Sequence
-from time import monotonic, sleep
 from typing import Any
 
 from rendezvous_raft.client._ids import IdFactory, branch_prefix
@@ -46,9 +46,9 @@ def new_id(branch_ids: Iterable[str]) -> str:
 
 def register(call: ClientCall, session: Session, summary: str, branch_ids: Sequence[str]) -> None:
     """Blocks until the branches are registered, and then registers and closes their summary."""
-    deadline_s = monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + PATIENCE_S
     problem = "some of the writes that it stands for are not registered"
-    while monotonic() < deadline_s:
+    while time.monotonic() < deadline_s:
         try:
             # A copy of the session, so that the request does not wait for its own summary.
             with use_session(Session(session.context)):
@@ -61,7 +61,7 @@ def register(call: ClientCall, session: Session, summary: str, branch_ids: Seque
             problem = str(error)
             if not error.retryable and not isinstance(error, RequestNotFound):
                 break
-        sleep(PAUSE_S)
+        time.sleep(PAUSE_S)
     _log.error("Readers wait for the branch %s until they time out: %s", summary, problem)
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import sys
 import threading
 import time
 import weakref
@@ -36,6 +35,7 @@ from rendezvous_raft.client._connections import (
 )
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
 from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
+from rendezvous_raft.client._green import has_green_threads, prepare_grpc, sleep_unless, wait_for
 from rendezvous_raft.client._pipeline import Item, Pipeline
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind, Routes
 from rendezvous_raft.errors import (
@@ -125,7 +125,7 @@ class Transport:
             kind = type(credentials).__name__
             reason = f"must be ClientTlsFiles or grpc.ChannelCredentials, not {kind}"
             raise InvalidArgument.for_field("credentials", reason)
-        self._by_process: dict[int, Connections] = {}
+        self._by_process: dict[tuple[int, bool], Connections] = {}
 
     def _here(self) -> Connections:
         """Returns the connections of this process."""
@@ -133,10 +133,13 @@ class Transport:
         # threads and locks that do not exist in this process. For the same reason this method takes
         # no lock: one that another thread holds during a fork stays locked in the child.
         pid = os.getpid()
-        connections = self._by_process.get(pid)
+        # Those from before a monkey patch have locks that would block all greenlets.
+        key = pid, has_green_threads()
+        connections = self._by_process.get(key)
         if connections is None:
             new = Connections(self._open_channel, self._files, self.metadata, self.router)
-            connections = self._by_process.setdefault(pid, new)
+            new.is_green = key[1]
+            connections = self._by_process.setdefault(key, new)
             weakref.finalize(self, connections.abandon, pid).atexit = False
             if self.closed:
                 connections.close()
@@ -154,9 +157,10 @@ class Transport:
             raise not_sent()
         if not method.is_write and method.kind is CallKind.READ:
             background.start_now()
-        if not (method.execute_field and self._shares_streams) or has_green_threads():
+        if not (method.execute_field and self._shares_streams):
             return None
-        pipeline = self._here().pipeline(endpoint)
+        connections = self._here()
+        pipeline = None if connections.is_green else connections.pipeline(endpoint)
         is_served = pipeline is not None and (pipeline.serves_reads or method.is_write)
         return pipeline if is_served else None
 
@@ -236,7 +240,8 @@ class Transport:
 
     def _close(self) -> None:
         self.closed = True
-        connections = self._by_process.pop(os.getpid(), None)
+        # Not those from before a monkey patch, which may have broken the threads that serve them.
+        connections = self._by_process.pop((os.getpid(), has_green_threads()), None)
         if connections is not None:
             connections.close()
 
@@ -326,7 +331,11 @@ class SyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
-            response, sent = stub.with_call(call.request, timeout=timeout_s)
+            sent: object
+            if has_green_threads():
+                response = wait_for(sent := stub.future(call.request, timeout=timeout_s))
+            else:
+                response, sent = stub.with_call(call.request, timeout=timeout_s)
         self._note_shards(call, attempt, sent)
         return response
 
@@ -348,7 +357,11 @@ class SyncTransport(Transport):
 
     def pause(self, seconds: float) -> None:
         """Waits before the next attempt of a call. Closing the client ends the wait."""
-        self._here().closed.wait(seconds)
+        connections = self._here()
+        if connections.is_green:
+            sleep_unless(connections.closed, seconds)
+        else:
+            connections.closed.wait(seconds)
 
     def finish(self, client: object) -> None:
         """Blocks until the calls of a client that continue in the background have ended."""
@@ -360,6 +373,8 @@ class SyncTransport(Transport):
 
 
 def _open_channel(credentials: grpc.ChannelCredentials | None, endpoint: str) -> grpc.Channel:
+    if has_green_threads():
+        prepare_grpc()
     if credentials is None:
         return grpc.insecure_channel(endpoint, CHANNEL_OPTIONS)
     return grpc.secure_channel(endpoint, credentials, CHANNEL_OPTIONS)
@@ -378,9 +393,3 @@ def _error_from_call(
 
 def _error_from_stream(error: grpc.RpcError, endpoint: str) -> RendezvousError:
     return error_from_stream(cast("FailedCall", error), endpoint, STREAM_S_MAX)
-
-
-def has_green_threads() -> bool:
-    """Returns whether gevent or eventlet has replaced threads, which a stream would block."""
-    is_loaded = "gevent" in sys.modules or "eventlet" in sys.modules
-    return is_loaded and threading.get_ident.__module__ != "_thread"

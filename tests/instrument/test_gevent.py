@@ -1,4 +1,4 @@
-"""`rendezvous run` in a process that gevent has patched."""
+"""The client and the context in a process that gevent or eventlet has patched."""
 
 from __future__ import annotations
 
@@ -8,22 +8,108 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-PROGRAM = """
-import gevent.monkey
-gevent.monkey.patch_all()
+PATCHES = {
+    "gevent": "import gevent as green, gevent.monkey; gevent.monkey.patch_all()",
+    "gevent, real threads": (
+        "import gevent as green, gevent.monkey; gevent.monkey.patch_all(thread=False)"
+    ),
+    "eventlet": "import eventlet as green; green.monkey_patch()",
+}
+CLIENT = """
 from rendezvous_raft import Client
-
+from rendezvous_raft.client import background
+from rendezvous_raft.propagation.calls import wait_until
 client = Client.from_env()
+"""
+USE = "client.register_request()\n"
+WAITS = """
+import time
+def result(greenlet):
+    return greenlet.get() if hasattr(greenlet, "get") else greenlet.wait()
+
 branch = client.register_branch("shop", regions=["us"], request_id="r", monitored=False)
-gevent.spawn(client.close_branch, branch.branch_id, "us")
-print(client.wait_request("r", timeout=5).timed_out)
+# More waits than the pool of real threads has room for.
+waits = [green.spawn(client.wait_request, "r", timeout=60) for _ in range(90)]
+killed = green.spawn(client.wait_request, "r", timeout=60)
+while len(client.describe_request("r").waiters) <= len(waits):
+    time.sleep(0.01)
+killed.kill()
+client.close_branch(branch.branch_id, "us")
+print({result(one).timed_out for one in waits})
+
+done = []
+green.spawn(done.append, True)
+print(wait_until(lambda: bool(done), 60))  # It also starts the scheduler of the background.
+client.close()
+"""
+SPAWNS = {
+    "gevent": """
+import gevent.pool, gevent.threadpool
+gevent.spawn(note).get()
+gevent.spawn_later(0, note).get()
+gevent.spawn(lambda: gevent.spawn(note).get()).get()
+gevent.pool.Pool(2).map(note, [1])
+gevent.threadpool.ThreadPool(1).spawn(func=note).get()
+""",
+    "eventlet": """
+green.spawn(note).wait()
+green.spawn_after(0, note).wait()
+pool = green.GreenPool()
+list(pool.imap(note, [1]))
+pool.spawn(note).wait()
+pool.spawn_n(note)
+pool.waitall()
+""",
+}
+REQUEST = """
+import concurrent.futures, contextvars
+from rendezvous_raft import RendezvousContext, current_context, use_context
+own, seen = contextvars.ContextVar("own", default="unset"), []
+own.set("set")
+def note(*_):
+    seen.append((current_context() and current_context().request_id, own.get()))
+executor = concurrent.futures.ThreadPoolExecutor(1)
+with use_context(RendezvousContext("r1")):
+    exec({spawns!r})
+    executor.submit(note).result()
+print(len(seen), set(seen))
+executor.submit(note).result()
+print(seen[-1])
 """
 
 
-def test_a_wait_lets_other_greenlets_run(rendezvous_server, tmp_path):
-    (tmp_path / "rendezvous-rules.toml").write_text("[[receive]]")
-    command = [sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", PROGRAM]
-    environment = os.environ | {"RENDEZVOUS_ENDPOINTS": rendezvous_server.address}
-    assert subprocess.check_output(command, cwd=tmp_path, env=environment).strip() == b"False"
+def output(directory, program, **variables):
+    rules = "standalone = true\n[[propagate]]\nclients = ['threads']\n"
+    (directory / "rendezvous-rules.toml").write_text(rules)
+    environment = os.environ | variables
+    command = [sys.executable, "-c", program]
+    return subprocess.check_output(command, cwd=directory, env=environment, text=True, timeout=90)
+
+
+@pytest.mark.parametrize(
+    ("library", "order"),
+    [
+        ("gevent", "import first"),
+        pytest.param("gevent", "patch first", marks=pytest.mark.long),
+        pytest.param("gevent", "call first", marks=pytest.mark.long),
+        pytest.param("gevent, real threads", "import first", marks=pytest.mark.long),
+        pytest.param("eventlet", "import first", marks=pytest.mark.long),
+        pytest.param("eventlet", "patch first", marks=pytest.mark.long),
+        pytest.param("eventlet", "call first", marks=pytest.mark.long),
+    ],
+)
+def test_a_wait_lets_other_greenlets_run(library, order, rendezvous_server, tmp_path):
+    patch = PATCHES[library] + "\n"
+    start = {"patch first": patch + CLIENT, "import first": CLIENT + patch}
+    program = start.get(order, CLIENT + USE + patch) + WAITS
+    seen = output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address)
+    assert seen == "{False}\nTrue\n"
+
+
+@pytest.mark.parametrize("library", SPAWNS)
+def test_a_greenlet_gets_the_request_and_no_other_variable(library, tmp_path):
+    program = PATCHES[library] + REQUEST.format(spawns=SPAWNS[library])
+    seen = output(tmp_path, program, RENDEZVOUS_AUTO="1")
+    assert seen == "6 {('r1', 'unset')}\n(None, 'unset')\n"

@@ -1,0 +1,103 @@
+"""Keeps a call from blocking other greenlets, in a process that gevent or eventlet has patched.
+
+gRPC waits for the network in C, where no greenlet can switch. It has one way out: with
+`init_gevent`, it hands each such wait to a pool of real threads, and everything else stays in
+greenlets. eventlet gets the same mechanism with its own pool.
+
+A blocking call would occupy a thread of that pool for as long as it waits. It would also free
+memory that the thread still uses, if a timeout of the application ended its greenlet. So calls are
+futures here, for which gRPC waits with one thread for each channel.
+
+The process may be patched before or after the import of this package, so nothing here is decided at
+import. For the same reason, the SDK looks up `time.sleep` and `queue.SimpleQueue` at each use.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import cache
+from importlib import import_module
+from typing import Any, TypeVar
+
+import grpc
+
+POLL_S_MIN = 0.001
+POLL_S_MAX = 0.02
+"""The pauses of a greenlet that waits for a real thread."""
+GEVENT_THREADS = 64
+"""What gevent's pool may grow by. Its ten threads also resolve the names of the application."""
+
+ResultT = TypeVar("ResultT")
+
+
+def has_green_threads() -> bool:
+    """Returns whether gevent or eventlet has patched the process."""
+    is_loaded = "gevent" in sys.modules or "eventlet" in sys.modules
+    return is_loaded and (_are_threads_patched() or time.sleep.__module__ != "time")
+
+
+def prepare_grpc() -> None:
+    """Lets gRPC wait in real threads. Call it before a patched process opens a channel."""
+    if _are_threads_patched():  # or the threads of gRPC are real ones anyway
+        _hand_waits_over(threading.get_ident.__module__.partition(".")[0])
+
+
+def wait_for(call: grpc.Future[ResultT]) -> ResultT:
+    """Returns the answer of a unary call. Cancels the call if the greenlet is killed.
+
+    Raises:
+        grpc.RpcError: The call failed.
+    """
+    try:
+        pause_s = POLL_S_MIN
+        while not (_are_threads_patched() or call.done()):
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, POLL_S_MAX)
+        return call.result()
+    except BaseException:
+        call.cancel()
+        raise
+
+
+def sleep_unless(event: threading.Event, seconds: float) -> None:
+    """Does what `event.wait` does, also if that would block a real thread."""
+    end_s = time.monotonic() + seconds
+    while not event.is_set() and (left_s := end_s - time.monotonic()) > 0:
+        time.sleep(min(left_s, POLL_S_MAX))
+
+
+def _are_threads_patched() -> bool:
+    return threading.get_ident.__module__ != "_thread"
+
+
+@cache
+def _hand_waits_over(library: str) -> None:
+    core: Any = import_module("grpc._cython.cygrpc")
+    if library == "eventlet":
+        core.g_gevent_pool = core.g_gevent_threadpool = _EventletPool()
+        core.g_gevent_activated = True
+        return
+    if not core.g_gevent_activated:  # or the application has done it
+        import_module("grpc.experimental.gevent").init_gevent()
+    sys.modules["gevent"].get_hub().threadpool.maxsize += GEVENT_THREADS
+
+
+class _EventletPool:
+    """What gRPC needs of gevent's pools. gRPC has no support for eventlet."""
+
+    def __init__(self) -> None:
+        self._execute = import_module("eventlet.tpool").execute
+        self._thread = threading.get_native_id()
+
+    def apply(self, function: Callable[..., ResultT], arguments: Sequence[object]) -> ResultT:
+        """Calls a function in a real thread. eventlet's pool serves only one thread's greenlets."""
+        if threading.get_native_id() != self._thread:
+            return function(*arguments)
+        result: ResultT = self._execute(function, *arguments)
+        return result
+
+    def spawn(self, _: object) -> None:
+        """Does not start the greenlet that serves callbacks which only `init_gevent` installs."""
