@@ -26,7 +26,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from contextvars import ContextVar, Token
+from contextvars import Context, ContextVar, Token
 from functools import partial, wraps
 from types import TracebackType
 from typing import ParamSpec, Self, TypeVar
@@ -67,8 +67,10 @@ __all__ = [
     "fold_revision",
     "prepare_switch",
     "process_uses_contexts",
+    "serving",
     "use_context",
     "use_session",
+    "variables_of",
 ]
 
 ParametersT = ParamSpec("ParametersT")
@@ -167,6 +169,29 @@ def use_session(session: Session | None) -> Generator[Session | None]:
         yield session
     finally:
         _end(block, token)
+
+
+@contextmanager
+def serving(session: Session | None) -> Generator[None]:
+    """Does what `use_session` does, for the block that handles a whole call or message.
+
+    The request ends with the block, unless it was the current one before. See `late.py`.
+    """
+    block, token = _begin(session)
+    is_nested = block.outer is not None and block.outer.session is session
+    try:
+        yield
+    finally:
+        _end(block, token)
+        if session is not None and not is_nested:
+            session.end()
+
+
+def variables_of(session: Session) -> Context:
+    """Returns context variables in which a session is the current one, and nothing else is set."""
+    variables = Context()
+    variables.run(_begin, session)
+    return variables
 
 
 def _begin(session: Session | None) -> tuple[_Block, Token[_Block | None]]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
+from rendezvous_raft.context.late import report_late_write
 from rendezvous_raft.context.lineage import ANY_SERVICE, UNREPORTED, Lineage, Marker
 from rendezvous_raft.context.value import (
     FIRST_REVISION,
@@ -60,6 +61,7 @@ class _Progress:
         "cluster_identity",
         "earlier",
         "exports",
+        "has_ended",
         "has_writes",
         "is_new",
         "is_private",
@@ -92,7 +94,7 @@ class _Progress:
         """Whether the request begins here, so that the context names all of its writes."""
         self.is_private = False
         """Whether nobody else can know the id of the request."""
-        self.has_writes = False
+        self.has_writes = self.has_ended = False
         self.begun: dict[str, None] | None = {}
         """All branches that this process has begun, in order. None: the request knows of more."""
         self.own: dict[str, None] = {}
@@ -267,6 +269,10 @@ class Session:
     def reads(self, reads: Any) -> None:
         self._progress.reads = reads
 
+    def end(self) -> None:
+        """Notes that this process has answered the request. Tasks may still work in its name."""
+        self._progress.has_ended = True
+
     def name_marker(self, branch_id: str, origin: str, *, is_registered: bool) -> None:
         """Notes a write whose marker readers can look for.
 
@@ -274,6 +280,8 @@ class Session:
         SDKs and explicit waits, for which a monitor then looks for the marker.
         """
         progress = self._progress
+        if progress.has_ended:
+            report_late_write(self.request_id)
         with progress.lock:
             progress.markers[branch_id] = origin
             progress.changes += 1
@@ -439,6 +447,8 @@ class Session:
 
     def begin_write(self, branch_id: str) -> None:
         """Does the same for a write that must not fail. Past the limit, it notes `UNCONFIRMED`."""
+        if self._progress.has_ended:
+            report_late_write(self.request_id)
         with self._progress.lock:
             try:
                 self.begin([branch_id])

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextvars import Context, copy_context
 from functools import partial
-from typing import TYPE_CHECKING
+from io import BytesIO
+from typing import TYPE_CHECKING, cast
+from wsgiref.util import FileWrapper
 
-from rendezvous_raft.context import CONTEXT_HEADER, DropHook, use_session
+from rendezvous_raft.context import CONTEXT_HEADER, DropHook, Session, use_session
 from rendezvous_raft.propagation.calls import (
     IN_REQUEST,
     Admission,
@@ -17,7 +19,7 @@ from rendezvous_raft.propagation.calls import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sized
     from typing import Any
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
@@ -82,19 +84,47 @@ class ContextMiddleware:
         file_wrapper, files = environ.get("wsgi.file_wrapper"), list[object]()
         if callable(file_wrapper) and not isinstance(file_wrapper, type):
             environ["wsgi.file_wrapper"] = partial(_wrap_file, file_wrapper, files)
-        body = context.run(self._app, environ, start_with_context)
+        try:
+            body = context.run(self._app, environ, start_with_context)
+        except BaseException:
+            _end(call.session)
+            raise
         # Servers treat these bodies in a special way, and nothing is computed while they are sent.
-        if isinstance(body, list | tuple) or any(body is one for one in files):
-            return body
-        if isinstance(file_wrapper, type) and isinstance(body, file_wrapper):
-            return body
-        return _Body(body, context)
+        is_wrapped = isinstance(file_wrapper, type) and isinstance(body, file_wrapper)
+        if (
+            isinstance(body, (list, tuple, bytes))
+            or (is_wrapped and not _is_computed(getattr(body, "filelike", None)))
+            or any(body is one for one in files)
+        ):
+            _end(call.session)
+            return cast("Iterable[bytes]", body)
+        return (_SizedBody if hasattr(body, "__len__") else _Body)(body, context, call.session)
 
 
-def _wrap_file(wrapper: Callable[..., object], files: list[object], *arguments: Any) -> object:
+def _end(session: Session | None) -> None:
+    if session is not None:
+        session.end()
+
+
+def _wrap_file(
+    wrapper: Callable[..., object], files: list[object], file: Any, *arguments: Any
+) -> object:
     """Notes the result of a file wrapper that has no class, such as that of uWSGI."""
-    files.append(wrapper(*arguments))
+    if _is_computed(file):
+        return FileWrapper(file, *arguments)
+    files.append(wrapper(file, *arguments))
     return files[-1]
+
+
+def _is_computed(file: Any) -> bool:
+    """Returns whether reading a file runs code that needs the context, as it does in GridFS."""
+    if file is None or isinstance(file, BytesIO):
+        return False
+    try:
+        file.fileno()
+    except (AttributeError, OSError, ValueError):
+        return True  # No server can hand it to the kernel either.
+    return False
 
 
 class _Body:
@@ -103,18 +133,30 @@ class _Body:
     The server asks for them after the application has returned, perhaps from another thread.
     """
 
-    def __init__(self, parts: Iterable[bytes], context: Context) -> None:
+    def __init__(self, parts: Iterable[bytes], context: Context, session: Session | None) -> None:
         self._parts = parts
         self._context = context
-        self._steps = context.run(iter, parts)
+        self._session = session
+        self._steps: Iterator[bytes] | None = None
 
     def __iter__(self) -> Iterator[bytes]:
         return self
 
     def __next__(self) -> bytes:
+        if self._steps is None:  # not earlier: if this fails, the server must still call `close`
+            self._steps = self._context.run(iter, self._parts)
         return self._context.run(next, self._steps)
 
     def close(self) -> None:
-        close = getattr(self._parts, "close", None)
-        if close is not None:
-            self._context.run(close)
+        try:
+            if (close := getattr(self._parts, "close", None)) is not None:
+                self._context.run(close)
+        finally:
+            _end(self._session)
+
+
+class _SizedBody(_Body):
+    """Servers set `Content-Length` for a response with only one part."""
+
+    def __len__(self) -> int:
+        return len(cast("Sized", self._parts))

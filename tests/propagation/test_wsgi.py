@@ -188,3 +188,21 @@ def test_servers_recognise_files_and_lists() -> None:
     for body in (FileWrapper(BytesIO(b"x")), [b"x"]):
         app = ContextMiddleware(lambda environ, start_response, body=body: body)
         assert app(environ, lambda *_: lambda _: None) is body
+
+
+@pytest.mark.parametrize("wrapper", [FileWrapper, lambda file, size=0: file])
+def test_a_file_that_reads_a_datastore_is_read_within_the_request(wrapper):
+    class Stored:
+        def read(self, _):
+            return current_context().request_id.encode()
+
+    environ = {"wsgi.file_wrapper": wrapper, "HTTP_RENDEZVOUS_CONTEXT": "1;r=r1"}
+    app = ContextMiddleware(lambda environ, _: environ["wsgi.file_wrapper"](Stored(), 4096))
+    assert next(iter(app(environ, None))) == b"r1"
+
+
+def test_a_body_keeps_its_length_and_bytes_stay_bytes():
+    """Servers derive Content-Length from the first, and uWSGI accepts the second."""
+    assert len(ContextMiddleware(lambda *_: {b"x"})({}, None)) == 1
+    assert not hasattr(ContextMiddleware(lambda *_: iter([b"x"]))({}, None), "__len__")
+    assert ContextMiddleware(lambda *_: b"x")({}, None) == b"x"
