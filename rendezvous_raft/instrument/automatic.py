@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import partial
@@ -32,7 +31,7 @@ from typing import TYPE_CHECKING, Any, get_type_hints
 from rendezvous_raft import inputs
 from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.imports import after_import
+from rendezvous_raft.instrument.imports import after_import, watch_package
 
 if TYPE_CHECKING:  # it loads the client, which most processes do not need
     from rendezvous_raft.instrument.instrumentor import Patcher
@@ -45,7 +44,8 @@ RULES_FILE = "rendezvous-rules.toml"
 """The file of rules without this variable, in the current directory."""
 DEFAULTS: dict[str, Any] = {"receive": [{}]}
 """The tables that a file has unless it has others of their names."""
-_QUEUES = ("aiokafka", "celery", "confluent_kafka.cimpl", "rq.job")
+# Not "celery": its command imports that before it lets gevent or eventlet patch the process.
+_QUEUES = ("aiokafka", "confluent_kafka.cimpl", "kombu", "rq.job")
 INSTRUMENTORS = {
     **{
         kind: (one.instrumentor, list(one.instrumented))
@@ -59,6 +59,7 @@ INSTRUMENTORS = {
             "boto3",
             "grpc",
             "httpx",
+            "rendezvous_raft.context",  # any process with requests may have threads
             "requests",
             "stomp",
             *_QUEUES,
@@ -112,8 +113,7 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
     for name, is_on in switches.items():
         variable = inputs.PREFIX + name.upper()
         os.environ[variable] = os.environ.get(variable) or str(is_on).lower()
-    if "grpc" not in sys.modules:  # or it may be in use already
-        after_import("grpc", _cooperate_with_gevent)
+    watch_package("celery")  # Any of its modules may be the first that imports kombu.
     for name, entries in tables.items():
         instrument = _instrument_once(file, name, entries)
         if name not in INSTRUMENTORS:
@@ -123,13 +123,6 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             after_import(module, instrument)
         for module in () if "sqlalchemy" in tables else _OTHER_DRIVERS.get(name, ()):
             after_import(module, partial(_log.warning, _NOT_COVERED, name, module))
-
-
-def _cooperate_with_gevent() -> None:
-    """Keeps a wait from blocking all greenlets. It must precede the first channel of gRPC."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("socket"):
-        resolve_name("grpc.experimental.gevent:init_gevent")()
 
 
 def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:

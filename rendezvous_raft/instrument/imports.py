@@ -28,6 +28,8 @@ class _Thread(threading.local):
     def __init__(self) -> None:
         self.due: list[Callback] = []
         """The callbacks that wait for the end of these imports."""
+        self.finding: set[str] = set()
+        """The modules for which the watcher is asking the other finders."""
 
 
 class _Loader:
@@ -62,6 +64,8 @@ class _Watcher(MetaPathFinder):
     def __init__(self) -> None:
         self.callbacks: dict[str, list[Callback]] = {}
         """What to call after the import of each module."""
+        self.packages: tuple[str, ...] = (OWN,)
+        """What the names of the modules begin with whose imports are always noticed."""
         self._thread = _Thread()
 
     def go_first(self) -> None:
@@ -78,16 +82,23 @@ class _Watcher(MetaPathFinder):
     ) -> ModuleSpec | None:
         """See `MetaPathFinder`. Returns None for modules that do not matter."""
         self.go_first()
-        if name not in self.callbacks and not name.startswith(OWN):
+        if name not in self.callbacks and not name.startswith(self.packages):
             return None
-        others = (finder for finder in sys.meta_path if finder is not self)
-        specs = (finder.find_spec(name, path, target) for finder in others)
-        spec = next(filter(None, specs), None)
+        if name in self._thread.finding:  # The finder of an agent asks all others in turn.
+            return None
+        self._thread.finding.add(name)
+        try:
+            others = (one for one in sys.meta_path if one is not self and hasattr(one, "find_spec"))
+            spec = next(filter(None, (one.find_spec(name, path, target) for one in others)), None)
+        finally:
+            self._thread.finding.discard(name)
         if spec is None or spec.loader is None:
             return spec
         execute = spec.loader.exec_module
 
         def execute_and_call(module: ModuleType) -> None:
+            if not name.startswith(OWN):  # It is in `sys.modules`, but callbacks have to wait.
+                self.callbacks.setdefault(name, [])
             self._thread.depth += name.startswith(OWN)
             try:
                 execute(module)
@@ -115,6 +126,11 @@ def after_import(module: str, callback: Callback) -> None:
         return
     _watcher.go_first()
     _watcher.callbacks.setdefault(module, []).append(callback)
+
+
+def watch_package(package: str) -> None:
+    """Lets `after_import` wait for a module of a package whose import has begun already."""
+    _watcher.packages += (f"{package}.",)
 
 
 def forget(callback: Callback) -> None:

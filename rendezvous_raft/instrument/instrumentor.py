@@ -19,10 +19,16 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase, translate
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from importlib.metadata import PackageNotFoundError, version
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
@@ -52,6 +58,9 @@ NO_REGIONS = ("local",)
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 NEEDS_CLUSTER = (
     "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
+)
+_REPLACED = (
+    "{} stands in the place of the library's class. Turn off this integration of the other package"
 )
 
 _log = logging.getLogger(__name__)
@@ -186,8 +195,8 @@ class Patcher(ABC):
         """Replaces the functions of the library. Calling it again has no effect.
 
         Raises:
-            RuntimeError: The installed version of the library lacks a function. Nothing was
-                replaced.
+            RuntimeError: The installed version of the library lacks a function, or another library
+                has made it unreachable. Nothing was replaced.
         """
         if not self._patches:
             self._replace(list(self.hooks()))
@@ -209,11 +218,8 @@ class Patcher(ABC):
 
     def _replace(self, hooks: Sequence[tuple[Any, str, Hook]]) -> None:
         for owner, name, _ in hooks:
-            if name not in vars(owner):
-                raise RuntimeError(
-                    f"nothing was instrumented: {owner.__name__} has no {name}(). Install a version"
-                    " of this library that Rendezvous supports"
-                )
+            if obstacle := _obstacle(owner, name):
+                raise RuntimeError(f"nothing was instrumented: {obstacle}")
         for owner, name, hook in hooks:
             original = vars(owner)[name]
             # A wrapper of wrapt, as OpenTelemetry has them, finds its instance only when bound.
@@ -262,6 +268,10 @@ class Library:
     """The oldest version that the hooks support."""
     hooks: Mapping[str, Hook]
     """The hooks by the functions that they replace, for example `flask:Flask.__call__`."""
+    subscriptions: Mapping[str, Callable[[], AbstractContextManager[None]]] = field(
+        default_factory=dict
+    )
+    """For modules that offer callbacks, a block in which ours are registered."""
 
     def bind(self, setting: object) -> Library:
         """Returns the same library with a setting as the first argument of each hook."""
@@ -269,7 +279,7 @@ class Library:
             place: (Always if isinstance(hook, Always) else partial)(hook, setting)
             for place, hook in self.hooks.items()
         }
-        return Library(self.version_min, hooks)
+        return replace(self, hooks=hooks)
 
 
 class LibraryPatcher(Patcher):
@@ -283,6 +293,7 @@ class LibraryPatcher(Patcher):
         super().__init__(rules)
         self._additions: list[Callable[[], None]] = []
         """The callbacks for `after_import`."""
+        self._subscriptions = ExitStack()
 
     @abstractmethod
     def libraries(self) -> Mapping[str, Library]:
@@ -298,7 +309,8 @@ class LibraryPatcher(Patcher):
         """Replaces the functions of all libraries, now or after their import."""
         if not self._additions:
             for name, library in self.libraries().items():
-                for module in dict.fromkeys(place.partition(":")[0] for place in library.hooks):
+                places = *library.hooks, *library.subscriptions
+                for module in dict.fromkeys(place.partition(":")[0] for place in places):
                     addition = partial(self._add, name, library, module)
                     self._additions.append(addition)
                     after_import(module, addition)
@@ -309,6 +321,7 @@ class LibraryPatcher(Patcher):
         for addition in self._additions:
             forget(addition)
         self._additions.clear()
+        self._subscriptions.close()
         super().uninstrument()
 
     def _add(self, name: str, library: Library, module: str) -> None:
@@ -316,8 +329,29 @@ class LibraryPatcher(Patcher):
         try:
             _check_version(name, library.version_min)
             self._replace([_resolve(place, library.hooks[place]) for place in places])
+            if module in library.subscriptions:
+                self._subscriptions.enter_context(library.subscriptions[module]())
         except (AttributeError, ImportError, RuntimeError) as error:
-            _log.warning("Rendezvous does not instrument %s: %s", name, error)
+            _warn_once(name, str(error))
+
+
+@cache
+def _warn_once(library: str, cause: str) -> None:
+    """Several modules of a library, and several instrumentors, can meet the same obstacle."""
+    _log.warning("Rendezvous does not instrument %s: %s", library, cause)
+
+
+def _obstacle(owner: Any, name: str) -> str:
+    """Returns why a function of a class or module cannot be replaced. Empty: it can."""
+    if not (inspect.isclass(owner) or inspect.ismodule(owner)) and callable(owner):
+        kind = owner if inspect.isroutine(owner) else type(owner)
+        return _REPLACED.format(f"{kind.__module__}.{kind.__qualname__}")
+    if name not in vars(owner):
+        return (
+            f"{owner.__name__} has no {name}(). Install a version of this library that Rendezvous"
+            " supports"
+        )
+    return ""
 
 
 def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
@@ -327,7 +361,11 @@ def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
     # A monitoring agent may have put its own subclass in the place of the library's class.
     package = module.partition(".")[0]
     own = (one for one in getattr(found, "__mro__", ()) if _package_of(one) == package)
-    return found if name in vars(found) else next(own, found), name, hook
+    if name not in getattr(found, "__dict__", ()):
+        found = next(own, found)
+        if isinstance(found, type) and _package_of(found) != package:
+            raise RuntimeError(_REPLACED.format(f"{found.__module__}.{found.__qualname__}"))
+    return found, name, hook
 
 
 def _package_of(kind: type) -> str:

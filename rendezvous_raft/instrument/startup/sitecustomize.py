@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Mapping
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
@@ -18,9 +19,16 @@ from typing import Any
 def run_hidden_module() -> None:
     """Runs the module of this name that the environment would import without this directory."""
     here = Path(__file__).parent
-    spec = PathFinder.find_spec(__name__, [entry for entry in sys.path if Path(entry) != here])
-    if spec is not None and spec.loader is not None:
-        spec.loader.exec_module(module_from_spec(spec))
+    own = [(index, entry) for index, entry in enumerate(sys.path) if Path(entry) == here]
+    # That module may look for a hidden one too. If it found this one, neither would ever end.
+    sys.path[:] = [entry for entry in sys.path if Path(entry) != here]
+    try:
+        spec = PathFinder.find_spec(__name__, sys.path)
+        if spec is not None and spec.loader is not None:
+            spec.loader.exec_module(module_from_spec(spec))
+    finally:
+        for index, entry in own:
+            sys.path.insert(index, entry)
 
 
 def stay_first() -> None:
@@ -29,19 +37,26 @@ def stay_first() -> None:
     Python imports only the first module of this name. The launchers of monitoring agents put
     theirs first on the `PYTHONPATH`, and then replace their process with the application.
     """
-    here, execv = str(Path(__file__).parent), os.execv
+    here, execv, execve = str(Path(__file__).parent), os.execv, os.execve
 
-    def reorder() -> None:
-        entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-        if here in entries[1:]:
-            os.environ["PYTHONPATH"] = os.pathsep.join(sorted(entries, key=lambda one: one != here))
+    def reordered(environ: Mapping[Any, Any]) -> dict[str, str]:
+        entries = os.fsdecode(environ.get("PYTHONPATH", "")).split(os.pathsep)
+        if here not in entries[1:]:
+            return {}
+        return {"PYTHONPATH": os.pathsep.join(sorted(entries, key=lambda one: one != here))}
 
-    def reorder_and_execute(*arguments: Any) -> Any:
-        reorder()
+    def execute(*arguments: Any) -> Any:
+        os.environ.update(reordered(os.environ))
         return execv(*arguments)
 
-    reorder()
-    vars(os)["execv"] = reorder_and_execute
+    def execute_with(path: Any, argv: Any, env: Any) -> Any:
+        changes = {} if env is os.environb else reordered(env)  # that one refuses text as a key
+        return execve(path, argv, {**env, **changes} if changes else env)
+
+    os.environ.update(reordered(os.environ))
+    vars(os).update(execv=execute, execve=execute_with)
+    if execve in os.supports_fd:
+        os.supports_fd.add(execute_with)
 
 
 def instrument() -> None:
