@@ -8,7 +8,7 @@
 | `stomp.py` | messages to ActiveMQ and others |
 | `celery`, `rq` | tasks |
 | `confluent-kafka`, `aiokafka` | messages to Kafka |
-| `threads` | functions that a `ThreadPoolExecutor` runs |
+| `threads` | functions that a `ThreadPoolExecutor` runs, and greenlets. See `threads.py` |
 
 A header would also reach a host that a trusted one redirects to. So the hooks replace the methods
 that send one call to one host, after the library has decided to follow a redirect. gRPC follows no
@@ -31,12 +31,11 @@ from urllib.parse import urlsplit
 from rendezvous_raft.context import (
     CONTEXT_HEADER,
     RendezvousContext,
-    bind_context,
     current_session,
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import kafka, tasks
+from rendezvous_raft.instrument import kafka, tasks, threads
 from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import (
     context_fields,
@@ -179,15 +178,6 @@ def _send(_: Pattern, original: Hook, connection: Any, *arguments: Any, **option
     return original(connection, *arguments, **options)
 
 
-def _submit(
-    _: Pattern, original: Hook, pool: object, function: Hook, /, *rest: Any, **options: Any
-) -> Any:
-    def run() -> Any:  # `bind_context` refuses some functions that a pool accepts
-        return function(*rest, **options)
-
-    return original(pool, bind_context(run))
-
-
 def _with_attributes(message: dict[str, Any]) -> dict[str, Any]:
     return {**message, "MessageAttributes": message_attributes(message.get("MessageAttributes"))}
 
@@ -250,7 +240,7 @@ CLIENTS: dict[str, Library] = {
             "stomp.protocol:Protocol11.send": _send,  # also for version 1.2
         },
     ),
-    "threads": Library("0", {"concurrent.futures.thread:ThreadPoolExecutor.submit": _submit}),
+    "threads": threads.THREADS,
     **tasks.SENDERS,
     **kafka.SENDERS,
 }

@@ -33,7 +33,7 @@ from typing import Any
 
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
-from rendezvous_raft.context import CONTEXT_HEADER, current_session, use_session
+from rendezvous_raft.context import CONTEXT_HEADER, current_session, serving
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import kafka, tasks
 from rendezvous_raft.instrument.arrivals import Arrivals
@@ -192,7 +192,7 @@ def _consume(
 ) -> Any:
     @wraps(callback)
     async def receive(message: Any) -> Any:
-        with use_session(arrivals.of_message(message.headers)):
+        with serving(arrivals.of_message(message.headers)):
             result = callback(message)
             return await result if isawaitable(result) else result
 
@@ -203,7 +203,7 @@ def _consume(
 async def _process(
     arrivals: Arrivals, original: Hook, message: Any, *arguments: Any, **options: Any
 ) -> AsyncGenerator[Any]:
-    with use_session(arrivals.of_message(message.headers) or current_session()):
+    with serving(arrivals.of_message(message.headers) or current_session()):
         async with original(message, *arguments, **options) as processed:
             yield processed
 
@@ -212,7 +212,7 @@ def _notify(
     arrivals: Arrivals, original: Hook, transport: object, kind: str, frame: Any = None
 ) -> None:
     if kind == "message":
-        with use_session(arrivals.of_message(frame.headers)):
+        with serving(arrivals.of_message(frame.headers)):
             original(transport, kind, frame)
     else:
         original(transport, kind, frame)

@@ -22,6 +22,7 @@ from rendezvous_raft.context import (
     RendezvousContext,
     Session,
     current_session,
+    serving,
     use_context,
     use_session,
 )
@@ -178,7 +179,7 @@ def _build_tracer(arrivals: Arrivals, original: Hook, *arguments: Any, **options
             session: Session | None = Session(replace(context, lineage=Lineage.decode(text)))
         else:
             session = arrivals.of_message(request)
-        with use_session(session):
+        with serving(session):
             return trace(uuid, args, kwargs, request)
 
     return trace_in_request

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from rendezvous_raft.context import DropHook, use_session
+from rendezvous_raft.context import DropHook, serving
 from rendezvous_raft.propagation.calls import (
     IN_REQUEST,
     Admission,
@@ -81,5 +81,5 @@ class ContextMiddleware:
                 message = {**message, "headers": [*message.get("headers", ()), *new]}
             await send(message)
 
-        with use_session(call.session):
+        with serving(call.session):
             await self._app(scope, receive, send_with_context)

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cache
-from time import monotonic, sleep
+from time import monotonic
 from typing import TYPE_CHECKING, Protocol
 
 from rendezvous_raft.context import (
@@ -174,7 +175,7 @@ def wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
     while not is_done():
         if monotonic() >= deadline_s:
             return False
-        sleep(POLL_S)
+        time.sleep(POLL_S)  # not imported by name, because gevent may replace it later
     return True
 
 

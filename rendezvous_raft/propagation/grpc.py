@@ -24,7 +24,7 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
-from rendezvous_raft.context import DropHook, Session, current_session, use_session
+from rendezvous_raft.context import DropHook, Session, current_session, serving
 from rendezvous_raft.propagation.calls import (
     Admission,
     IncomingCall,
@@ -153,7 +153,7 @@ def _within(call: IncomingCall, function: Handler, *, streams: bool) -> Handler:
 @contextmanager
 def _answering(call: IncomingCall, context: grpc.ServicerContext) -> Generator[_Answer]:
     answer = _Answer(call, context)
-    with use_session(call.session):
+    with serving(call.session):
         try:
             yield answer
         finally:

@@ -121,7 +121,7 @@ async def test_a_call_never_fails_because_of_registrations_in_flight(
         else:
             monkeypatch.setattr(calls, "monotonic", lambda: float("inf"))
 
-    monkeypatch.setattr(calls, "sleep", wait)
+    monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=wait))
     with use_context(CONTEXT) as session:
         assert session is not None
         session.begin(branches)

@@ -224,7 +224,7 @@ def test_a_message_for_the_original_leaves_after_its_registrations(outage, monke
         write(outage)
         with pytest.raises(errors.DeadlineExceeded, match="not confirmed"):
             context_fields(compat=True, timeout=0)
-        monkeypatch.setattr(calls, "sleep", lambda _: outage.end())
+        monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=lambda _: outage.end()))
         assert not find_context(context_fields(compat=True)).unacknowledged
 
 
