@@ -1,0 +1,276 @@
+"""One application under real servers and monitoring agents, on a real Redis replica.
+
+The agents and uWSGI are not installed with the other tests; docs/servers-and-agents.md has the
+command. They stay out of this process, because ddtrace would load as a plugin of pytest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import celery
+import pytest
+import redis
+from plugins.matrix import CELLS
+
+from rendezvous_raft.devcluster.stores.redis import RedisServer
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("matrix")]
+
+HOST = "127.0.0.1"
+PATIENCE_S = 120
+AGENTS_DIRECTORY = Path(sys.prefix) / "agents"
+PATH = os.pathsep.join(map(str, [Path(sys.executable).parent, AGENTS_DIRECTORY / "bin"]))
+IN_CI = {"gunicorn-gevent-preload-no_agent-cluster", "Celery-eventlet-no_agent-cluster"}
+LAUNCHERS = {"OpenTelemetry": ["opentelemetry-instrument"], "Datadog": ["ddtrace-run"]}
+EXPORT = b"a line of an export\n" * 10_000
+SETTINGS = "SECRET_KEY = 'test'\nALLOWED_HOSTS = ['127.0.0.1']\nROOT_URLCONF = 'store_django'\n"
+RULES = """
+standalone = {standalone}
+[[redis]]
+service = "store"
+regions = ["eu", "us"]
+servers = {servers}
+timeout = 60
+[[receive]]
+start_requests = true
+[[propagate]]
+clients = ["threads", "celery"]
+"""
+DATADOG_FEATURES = (
+    "INSTRUMENTATION_TELEMETRY", "REMOTE_CONFIGURATION", "CRASHTRACKING", "ORIGIN_DETECTION",
+    "RUNTIME_METRICS", "PROFILING", "APPSEC", "AGENTLESS", "FEATURE_FLAGS", "FFE_INTAKE",
+    "SYMBOL_DATABASE_UPLOAD", "CODE_ORIGIN_FOR_SPANS", "TRACE_GIT_METADATA",
+)  # fmt: skip
+
+
+class Discard(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        with suppress(ConnectionError):
+            self.send_response(200)
+            self.send_header("Content-Length", "2")
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+    do_PUT = do_GET = do_POST  # noqa: N815
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def quiet_environment():
+    """Variables with which the agents send only to this process, and detect no cloud."""
+    with (
+        ThreadingHTTPServer((HOST, 0), Discard) as sink,
+        socket.socket(type=socket.SOCK_DGRAM) as udp,
+    ):
+        udp.bind((HOST, 0))
+        threading.Thread(target=sink.serve_forever, args=(0.05,)).start()
+        address = f"{HOST}:{sink.server_port}"
+        yield {
+            "PATH": os.pathsep.join([PATH, os.environ["PATH"]]),
+            "DD_TRACE_AGENT_URL": f"http://{address}",
+            "DD_TRACE_ENABLED": "true",  # or it follows OTEL_TRACES_EXPORTER
+            "DD_DOGSTATSD_URL": f"udp://{HOST}:{udp.getsockname()[1]}",
+            **{f"DD_{feature}_ENABLED": "false" for feature in DATADOG_FEATURES},
+            "SENTRY_DSN": f"http://key@{address}/1",
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{address}",
+            **{f"OTEL_{kind}_EXPORTER": "none" for kind in ("TRACES", "METRICS", "LOGS")},
+        }
+        sink.shutdown()
+
+
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory, redis_server):
+    """The primary, its replica, a server without a rule, and a port on which nobody listens."""
+    both = [RedisServer(tmp_path_factory.mktemp("redis")) for _ in range(2)]
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    with runner, socket.socket() as nowhere, ExitStack() as stack:
+        nowhere.bind((HOST, 0))
+        for server in both:
+            runner.run(server.start())
+            stack.callback(lambda server=server: runner.run(server.stop()))
+        ports = [one.port for one in (*both, redis_server)]
+        clients = [stack.enter_context(redis.Redis(HOST, port)) for port in ports]
+        clients[0].config_set("repl-diskless-sync-delay", 0)
+        yield Stores(ports, *clients, nowhere.getsockname()[1])
+
+
+class Stores:
+    def __init__(self, ports, primary, replica, notes, nowhere):
+        self.ports, self.primary, self.replica, self.notes = ports, primary, replica, notes
+        self._nowhere = nowhere
+
+    def pause(self):
+        self.resume()
+        self.primary.set("now", now := uuid.uuid4().bytes)
+        until(lambda: self.replica.get("now") == now)
+        self.replica.replicaof(HOST, self._nowhere)
+
+    def resume(self):
+        self.replica.replicaof(HOST, self.ports[0])
+
+    def replica_commands(self):
+        counts = self.replica.info("commandstats")
+        return sum(one["calls"] for name, one in counts.items() if name != "cmdstat_info")
+
+
+def until(condition):
+    end_s = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < end_s
+        time.sleep(0.01)  # tidy: allow sleeping-tests: polls a real server
+
+
+class Application:
+    def __init__(self, stores, port, queue, *, has_tasks):
+        self.stores, self._port, self._queue, self.has_tasks = stores, port, queue, has_tasks
+        self.process = None
+
+    @contextmanager
+    def open(self, action, key):
+        with closing(http.client.HTTPConnection(HOST, self._port, timeout=PATIENCE_S)) as link:
+            link.request("GET", f"/{action}/{key}")
+            with link.getresponse() as response:
+                yield response
+
+    def call(self, action, key="none"):
+        if not self.has_tasks:
+            with self.open(action, key) as response:
+                return response.read().decode()
+        broker, reply_to = f"redis://{HOST}:{self.stores.ports[2]}", uuid.uuid4().hex
+        with celery.Celery(broker=broker, set_as_current=False) as app, app.connection() as link:
+            app.send_task("serve", (action, key, reply_to), queue=self._queue, connection=link)
+        until(lambda: self.stores.notes.exists(reply_to) or self.process.poll() is not None)
+        return self.stores.notes.lpop(reply_to).decode()
+
+
+def command_of(cell):
+    ours, server = [sys.executable, "-m", "rendezvous_raft", "run"], cell.server.command.split()
+    theirs = (
+        [] if server[0] == "uwsgi" and cell.agent == "Datadog" else LAUNCHERS.get(cell.agent, [])
+    )
+    if cell.agent == "Sentry" and not cell.is_ours_first:
+        return server  # The application imports Rendezvous after it has started Sentry.
+    return [*ours, *theirs, *server] if cell.is_ours_first else [*theirs, *ours, *server]
+
+
+@pytest.fixture
+def application(cell, request, tmp_path, stores, quiet_environment):
+    has_agent = cell.agent != "no agent"
+    if (has_agent and not AGENTS_DIRECTORY.exists()) or not shutil.which(
+        cell.server.command.split()[0], path=quiet_environment["PATH"]
+    ):
+        pytest.skip("the group `agents` is not installed; see docs/servers-and-agents.md")
+    servers = [f"{HOST}:{port}" for port in stores.ports[:2]]
+    rules = RULES.format(standalone=str(not cell.has_cluster).lower(), servers=servers)
+    (tmp_path / "rendezvous-rules.toml").write_text(rules)
+    (tmp_path / "export.txt").write_bytes(EXPORT)
+    (tmp_path / "store_settings.py").write_text(SETTINGS)
+    paths = [tmp_path, Path(__file__).with_name("matrix"), *[AGENTS_DIRECTORY] * has_agent]
+    environment = quiet_environment | {
+        "PYTHONPATH": os.pathsep.join(map(str, paths)),
+        # Also for Flask: Sentry imports Django, and gevent's patch then asks for its settings.
+        "DJANGO_SETTINGS_MODULE": "store_settings" * (cell.server.framework != "tasks"),
+        "STORE_AGENT": cell.agent,
+        "STORE_SERVER": cell.server.name,
+        "STORE_PORTS": " ".join(map(str, stores.ports)),
+        "STORE_QUEUE": (queue := uuid.uuid4().hex),
+    }
+    if cell.has_cluster:
+        node = request.getfixturevalue("rendezvous_server")
+        environment |= {"RENDEZVOUS_ENDPOINTS": node.address, "RENDEZVOUS_REGION": "us"}
+    if "rendezvous_raft" not in command_of(cell):
+        environment["RENDEZVOUS_AUTO"] = "1"
+    with socket.create_server((HOST, 0)) as listener, (tmp_path / "log").open("w") as log:
+        has_tasks = cell.server.framework == "tasks"
+        application = Application(stores, listener.getsockname()[1], queue, has_tasks=has_tasks)
+        application.process = process = subprocess.Popen(
+            [word.format(fd=listener.fileno(), prefix=sys.prefix) for word in command_of(cell)],
+            cwd=tmp_path,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+    yield application
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+    sys.stdout.write((tmp_path / "log").read_text())  # pytest shows it after a failure
+
+
+def answer_after_wait(application, action, is_waiting, release):
+    """Returns the answer of a call during whose wait the same server has answered another."""
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(application.call, action, f"store-{uuid.uuid4().hex}")
+        try:
+            until(lambda: answer.done() or is_waiting())
+            assert application.call("ping") == "pong"
+            assert not answer.done(), answer.result()
+        finally:
+            release()
+        return answer.result()
+
+
+def check_responses(application, cell):
+    with application.open("stream", key := uuid.uuid4().hex) as response:
+        assert response.readline() == b"first\n"
+        application.stores.notes.rpush(key, "go on")
+        assert response.read() == b"in a request: True"
+    export = application.call("file").encode()
+    # An agent may hide the file from the server itself.
+    is_sent_by_kernel = cell.server.uses_sendfile and cell.agent == "no agent"
+    assert (export if is_sent_by_kernel else export.lower()) == EXPORT
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [pytest.param(one, marks=[pytest.mark.long] * (str(one) not in IN_CI)) for one in CELLS],
+    ids=str,
+)
+def test_the_application_works(cell, application, stores, request, tmp_path):
+    assert application.call("traced") == str(cell.agent != "no agent")
+    for action in ("place", "spawn"):
+        stores.pause()
+        enough = stores.replica_commands() + 10
+        has_looked = lambda enough=enough: stores.replica_commands() > enough
+        assert answer_after_wait(application, action, has_looked, stores.resume) == "placed"
+    if cell.has_cluster:
+        node = request.getfixturevalue("rendezvous_server")
+        until(lambda: node.open_branches("store"))
+        node.calls.clear()
+
+        def waits():
+            return [call for call in node.calls if call.method == "wait_request"]
+
+        def release():
+            for call in waits():
+                node.become_visible(*call.services)
+
+        assert answer_after_wait(application, "wait", waits, release) == "False"
+    if not application.has_tasks:
+        check_responses(application, cell)
+    log = (tmp_path / "log").read_text()
+    complaints = ["does not instrument", "which has ended"]
+    if cell.agent == "no agent":
+        complaints += ["Traceback", *["MonkeyPatchWarning"] * application.has_tasks]
+    assert not [one for one in complaints if one in log]
