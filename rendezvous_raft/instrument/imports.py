@@ -64,6 +64,8 @@ class _Watcher(MetaPathFinder):
     def __init__(self) -> None:
         self.callbacks: dict[str, list[Callback]] = {}
         """What to call after the import of each module."""
+        self.repeated: dict[str, list[Callback]] = {}
+        """What to call after each import of a module, also after a second one."""
         self.packages: tuple[str, ...] = (OWN,)
         """What the names of the modules begin with whose imports are always noticed."""
         self._thread = _Thread()
@@ -82,7 +84,7 @@ class _Watcher(MetaPathFinder):
     ) -> ModuleSpec | None:
         """See `MetaPathFinder`. Returns None for modules that do not matter."""
         self.go_first()
-        if name not in self.callbacks and not name.startswith(self.packages):
+        if not (name in self.callbacks or name in self.repeated or name.startswith(self.packages)):
             return None
         if name in self._thread.finding:  # The finder of an agent asks all others in turn.
             return None
@@ -105,7 +107,7 @@ class _Watcher(MetaPathFinder):
             finally:
                 self._thread.depth -= name.startswith(OWN)
             due = self._thread.due
-            due += self.callbacks.pop(name, ())
+            due += dict.fromkeys((*self.callbacks.pop(name, ()), *self.repeated.get(name, ())))
             while due and not self._thread.depth:
                 due.pop(0)()
 
@@ -128,6 +130,16 @@ def after_import(module: str, callback: Callback) -> None:
     _watcher.callbacks.setdefault(module, []).append(callback)
 
 
+def after_each_import(module: str, callback: Callback) -> None:
+    """Does the same as `after_import`, and calls the function again if the module is loaded anew.
+
+    Datadog's agent unloads parts of the standard library when it starts.
+    """
+    _watcher.go_first()
+    _watcher.repeated.setdefault(module, []).append(callback)
+    after_import(module, callback)
+
+
 def watch_package(package: str) -> None:
     """Lets `after_import` wait for a module of a package whose import has begun already."""
     _watcher.packages += (f"{package}.",)
@@ -135,6 +147,6 @@ def watch_package(package: str) -> None:
 
 def forget(callback: Callback) -> None:
     """Makes sure that `after_import` does not call this function any more."""
-    for callbacks in _watcher.callbacks.values():
+    for callbacks in (*_watcher.callbacks.values(), *_watcher.repeated.values()):
         if callback in callbacks:
             callbacks.remove(callback)

@@ -40,7 +40,7 @@ from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.arrivals import use_shards_of
-from rendezvous_raft.instrument.imports import after_import, forget
+from rendezvous_raft.instrument.imports import after_each_import, forget
 from rendezvous_raft.instrument.unmatched import Unmatched
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, suppress
 from rendezvous_raft.tracking.flavors import run_now
@@ -292,7 +292,7 @@ class LibraryPatcher(Patcher):
     def __init__(self, rules: Iterable[Any]) -> None:
         super().__init__(rules)
         self._additions: list[Callable[[], None]] = []
-        """The callbacks for `after_import`."""
+        """The callbacks for `after_each_import`."""
         self._subscriptions = ExitStack()
 
     @abstractmethod
@@ -313,7 +313,7 @@ class LibraryPatcher(Patcher):
                 for module in dict.fromkeys(place.partition(":")[0] for place in places):
                     addition = partial(self._add, name, library, module)
                     self._additions.append(addition)
-                    after_import(module, addition)
+                    after_each_import(module, addition)
         return self
 
     def uninstrument(self) -> None:
@@ -328,7 +328,10 @@ class LibraryPatcher(Patcher):
         places = [place for place in library.hooks if place.partition(":")[0] == module]
         try:
             _check_version(name, library.version_min)
-            self._replace([_resolve(place, library.hooks[place]) for place in places])
+            hooks = [_resolve(place, library.hooks[place]) for place in places]
+            # A class that another module defines stays the same when this one is loaded anew.
+            known = [one[:2] for one in self._patches if inspect.isclass(one[0])]
+            self._replace([one for one in hooks if one[:2] not in known])
             if module in library.subscriptions:
                 self._subscriptions.enter_context(library.subscriptions[module]())
         except (AttributeError, ImportError, RuntimeError) as error:

@@ -97,7 +97,7 @@ class ContextMiddleware:
             or any(body is one for one in files)
         ):
             _end(call.session)
-            return cast("Iterable[bytes]", body)
+            return body
         return (_SizedBody if hasattr(body, "__len__") else _Body)(body, context, call.session)
 
 

@@ -98,3 +98,17 @@ def test_celery_can_patch_the_process_before_anything_is_instrumented(tmp_path):
     )
     rules = "[[propagate]]\nclients = ['celery']\n"
     assert output(tmp_path, OURS, program, rules) == "set()\nTrue True\n"
+
+
+def test_a_module_that_an_agent_unloads_is_instrumented_again(tmp_path):
+    """`import ddtrace.auto` does this."""
+    program = """
+import concurrent.futures.thread, importlib, sys, flask
+del sys.modules["concurrent.futures.thread"]
+from concurrent.futures.thread import ThreadPoolExecutor
+patch = flask.Flask.__call__
+importlib.reload(flask)
+print(hasattr(ThreadPoolExecutor.submit, "__wrapped__"), flask.Flask.__call__ is patch)
+"""
+    rules = "[[propagate]]\nclients = ['threads']\n"
+    assert output(tmp_path, OURS, program, rules) == "True True\n"

@@ -37,6 +37,10 @@ AGENTS_DIRECTORY = Path(sys.prefix) / "agents"
 PATH = os.pathsep.join(map(str, [Path(sys.executable).parent, AGENTS_DIRECTORY / "bin"]))
 IN_CI = {"gunicorn-gevent-preload-no_agent-cluster", "Celery-eventlet-no_agent-cluster"}
 LAUNCHERS = {"OpenTelemetry": ["opentelemetry-instrument"], "Datadog": ["ddtrace-run"]}
+FOR_OPENTELEMETRY = {  # Its launcher imports kombu, which keeps the unpatched `select`.
+    "Celery, gevent": {"OTEL_PYTHON_AUTO_INSTRUMENTATION_EXPERIMENTAL_GEVENT_PATCH": "patch_all"},
+    "Celery, eventlet": {"OTEL_PYTHON_DISABLED_INSTRUMENTATIONS": "celery"},
+}
 EXPORT = b"a line of an export\n" * 10_000
 SETTINGS = "SECRET_KEY = 'test'\nALLOWED_HOSTS = ['127.0.0.1']\nROOT_URLCONF = 'store_django'\n"
 RULES = """
@@ -193,6 +197,7 @@ def application(cell, request, tmp_path, stores, quiet_environment):
         "STORE_PORTS": " ".join(map(str, stores.ports)),
         "STORE_QUEUE": (queue := uuid.uuid4().hex),
     }
+    environment |= FOR_OPENTELEMETRY.get(cell.server.name, {})
     if cell.has_cluster:
         node = request.getfixturevalue("rendezvous_server")
         environment |= {"RENDEZVOUS_ENDPOINTS": node.address, "RENDEZVOUS_REGION": "us"}

@@ -7,6 +7,11 @@ import store_logic  # first, because it starts the agents
 # isort: split
 import celery
 
+if store_logic.AGENT == "OpenTelemetry" and "OTEL_PYTHON_DISABLED_INSTRUMENTATIONS" in os.environ:
+    from opentelemetry.instrumentation.celery import CeleryInstrumentor
+
+    CeleryInstrumentor().instrument()
+
 app = celery.Celery("store", broker=f"redis://127.0.0.1:{os.environ['STORE_PORTS'].split()[2]}")
 app.conf.task_default_queue = os.environ["STORE_QUEUE"]
 

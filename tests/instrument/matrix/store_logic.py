@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import io
 import os
-from concurrent.futures import ThreadPoolExecutor
 
 AGENT = os.environ["STORE_AGENT"]
 if AGENT == "Datadog" and os.environ["STORE_SERVER"].startswith("uWSGI"):
-    pass  # Datadog supports only this way there.
+    import ddtrace.auto  # noqa: F401 - Datadog supports only this way there
 if AGENT == "Sentry":
     import sentry_sdk
 
@@ -20,6 +19,8 @@ if AGENT == "OpenTelemetry":
     from opentelemetry.sdk.trace import TracerProvider
 
     trace.set_tracer_provider(TracerProvider())
+
+from concurrent.futures import ThreadPoolExecutor  # noqa: E402
 
 import redis  # noqa: E402
 
