@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+LIBRARIES = ("gevent", "eventlet")
 POLL_S_MIN = 0.001
 POLL_S_MAX = 0.02
 """The pauses of a greenlet that waits for a real thread."""
@@ -36,13 +37,13 @@ ResultT = TypeVar("ResultT")
 def has_green_threads() -> bool:
     """Returns whether gevent or eventlet has patched the process."""
     is_loaded = "gevent" in sys.modules or "eventlet" in sys.modules
-    return is_loaded and (_are_threads_patched() or time.sleep.__module__ != "time")
+    return is_loaded and (_are_threads_patched() or _library_of(time.sleep) in LIBRARIES)
 
 
 def prepare_grpc() -> None:
     """Lets gRPC wait in real threads. Call it before a patched process opens a channel."""
-    if _are_threads_patched():  # or the threads of gRPC are real ones anyway
-        _hand_waits_over(threading.get_ident.__module__.partition(".")[0])
+    if (library := _library_of(threading.get_ident)) in LIBRARIES:  # or gRPC has real threads
+        _hand_waits_over(library)
 
 
 def wait_for(call: grpc.Future[ResultT]) -> ResultT:
@@ -71,6 +72,10 @@ def sleep_unless(event: threading.Event, seconds: float) -> None:
 
 def _are_threads_patched() -> bool:
     return threading.get_ident.__module__ != "_thread"
+
+
+def _library_of(function: Callable[..., object]) -> str:
+    return str(function.__module__).partition(".")[0]
 
 
 @cache

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
 from concurrent.futures import Future
@@ -14,7 +15,7 @@ from fake_node import Hang
 from twins import call, close
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import AsyncClient, Client, _pipeline, _transport, background
+from rendezvous_raft.client import AsyncClient, Client, _pipeline, background
 from rendezvous_raft.context import RendezvousContext, use_context
 from rendezvous_raft.errors import Draining
 from rendezvous_raft.shims.tracking import WriteTracker, confirm_writes
@@ -93,7 +94,7 @@ async def test_a_dropped_client_ends_its_stream(node, kind, monkeypatch):
 async def test_green_threads_use_no_stream(node, client, monkeypatch):
     """A stand-in for gevent's patch."""
     real = threading.get_ident
-    monkeypatch.setitem(_transport.sys.modules, "gevent", object())
+    monkeypatch.setitem(sys.modules, "gevent", object())
     monkeypatch.setattr(threading, "get_ident", lambda: real())
     await call(client, "register_request", "r")
     assert node.batches == []
