@@ -54,7 +54,8 @@ def stay_first() -> None:
         return execve(path, argv, {**env, **changes} if changes else env)
 
     os.environ.update(reordered(os.environ))
-    vars(os).update(execv=execute, execve=execute_with)
+    setattr(os, "execv", execute)  # noqa: B010 - type checkers refuse the assignment
+    setattr(os, "execve", execute_with)  # noqa: B010
     if execve in os.supports_fd:
         os.supports_fd.add(execute_with)
 
