@@ -18,10 +18,16 @@ import logging
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase, translate
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from importlib.metadata import PackageNotFoundError, version
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
@@ -33,7 +39,7 @@ from rendezvous_raft.context import claim_missing_context, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.arrivals import use_shards_of
 from rendezvous_raft.instrument.cluster import NEEDS_CLUSTER, is_standalone, use_clients
-from rendezvous_raft.instrument.imports import after_import, forget
+from rendezvous_raft.instrument.imports import after_each_import, forget
 from rendezvous_raft.instrument.unmatched import Unmatched
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, suppress
@@ -49,6 +55,9 @@ if TYPE_CHECKING:  # they load gRPC
 EVERYTHING = ("*",)
 NO_REGIONS = ("local",)
 """The `regions` of a rule that names none, which only a standalone process accepts."""
+_REPLACED = (
+    "{} stands in the place of the library's class. Turn off this integration of the other package"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -182,8 +191,8 @@ class Patcher(ABC):
         """Replaces the functions of the library. Calling it again has no effect.
 
         Raises:
-            RuntimeError: The installed version of the library lacks a function. Nothing was
-                replaced.
+            RuntimeError: The installed version of the library lacks a function, or another library
+                has made it unreachable. Nothing was replaced.
         """
         if not self._patches:
             self._replace(list(self.hooks()))
@@ -205,11 +214,8 @@ class Patcher(ABC):
 
     def _replace(self, hooks: Sequence[tuple[Any, str, Hook]]) -> None:
         for owner, name, _ in hooks:
-            if name not in vars(owner):
-                raise RuntimeError(
-                    f"nothing was instrumented: {owner.__name__} has no {name}(). Install a version"
-                    " of this library that Rendezvous supports"
-                )
+            if obstacle := _obstacle(owner, name):
+                raise RuntimeError(f"nothing was instrumented: {obstacle}")
         for owner, name, hook in hooks:
             original = vars(owner)[name]
             # A wrapper of wrapt, as OpenTelemetry has them, finds its instance only when bound.
@@ -258,6 +264,10 @@ class Library:
     """The oldest version that the hooks support."""
     hooks: Mapping[str, Hook]
     """The hooks by the functions that they replace, for example `flask:Flask.__call__`."""
+    subscriptions: Mapping[str, Callable[[], AbstractContextManager[None]]] = field(
+        default_factory=dict
+    )
+    """For modules that offer callbacks, a block in which ours are registered."""
 
     def bind(self, setting: object) -> Library:
         """Returns the same library with a setting as the first argument of each hook."""
@@ -265,7 +275,7 @@ class Library:
             place: (Always if isinstance(hook, Always) else partial)(hook, setting)
             for place, hook in self.hooks.items()
         }
-        return Library(self.version_min, hooks)
+        return replace(self, hooks=hooks)
 
 
 class LibraryPatcher(Patcher):
@@ -278,7 +288,8 @@ class LibraryPatcher(Patcher):
     def __init__(self, rules: Iterable[Any]) -> None:
         super().__init__(rules)
         self._additions: list[Callable[[], None]] = []
-        """The callbacks for `after_import`."""
+        """The callbacks for `after_each_import`."""
+        self._subscriptions = ExitStack()
 
     @abstractmethod
     def libraries(self) -> Mapping[str, Library]:
@@ -294,10 +305,11 @@ class LibraryPatcher(Patcher):
         """Replaces the functions of all libraries, now or after their import."""
         if not self._additions:
             for name, library in self.libraries().items():
-                for module in dict.fromkeys(place.partition(":")[0] for place in library.hooks):
+                places = *library.hooks, *library.subscriptions
+                for module in dict.fromkeys(place.partition(":")[0] for place in places):
                     addition = partial(self._add, name, library, module)
                     self._additions.append(addition)
-                    after_import(module, addition)
+                    after_each_import(module, addition)
         return self
 
     def uninstrument(self) -> None:
@@ -305,15 +317,40 @@ class LibraryPatcher(Patcher):
         for addition in self._additions:
             forget(addition)
         self._additions.clear()
+        self._subscriptions.close()
         super().uninstrument()
 
     def _add(self, name: str, library: Library, module: str) -> None:
         places = [place for place in library.hooks if place.partition(":")[0] == module]
         try:
             _check_version(name, library.version_min)
-            self._replace([_resolve(place, library.hooks[place]) for place in places])
+            hooks = [_resolve(place, library.hooks[place]) for place in places]
+            # A class that another module defines stays the same when this one is loaded anew.
+            known = [one[:2] for one in self._patches if inspect.isclass(one[0])]
+            self._replace([one for one in hooks if one[:2] not in known])
+            if module in library.subscriptions:
+                self._subscriptions.enter_context(library.subscriptions[module]())
         except (AttributeError, ImportError, RuntimeError) as error:
-            _log.warning("Rendezvous does not instrument %s: %s", name, error)
+            _warn_once(name, str(error))
+
+
+@cache
+def _warn_once(library: str, cause: str) -> None:
+    """Several modules of a library, and several instrumentors, can meet the same obstacle."""
+    _log.warning("Rendezvous does not instrument %s: %s", library, cause)
+
+
+def _obstacle(owner: Any, name: str) -> str:
+    """Returns why a function of a class or module cannot be replaced. Empty: it can."""
+    if not (inspect.isclass(owner) or inspect.ismodule(owner)) and callable(owner):
+        kind = owner if inspect.isroutine(owner) else type(owner)
+        return _REPLACED.format(f"{kind.__module__}.{kind.__qualname__}")
+    if name not in vars(owner):
+        return (
+            f"{owner.__name__} has no {name}(). Install a version of this library that Rendezvous"
+            " supports"
+        )
+    return ""
 
 
 def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
@@ -323,7 +360,11 @@ def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
     # A monitoring agent may have put its own subclass in the place of the library's class.
     package = module.partition(".")[0]
     own = (one for one in getattr(found, "__mro__", ()) if _package_of(one) == package)
-    return found if name in vars(found) else next(own, found), name, hook
+    if name not in getattr(found, "__dict__", ()):
+        found = next(own, found)
+        if isinstance(found, type) and _package_of(found) != package:
+            raise RuntimeError(_REPLACED.format(f"{found.__module__}.{found.__qualname__}"))
+    return found, name, hook
 
 
 def _package_of(kind: type) -> str:

@@ -30,7 +30,7 @@ from rendezvous_raft.context import (
     RendezvousContext,
     Session,
     current_session,
-    use_session,
+    serving,
 )
 from rendezvous_raft.context.lineage import UNREPORTED, Lineage
 from rendezvous_raft.context.session import EARLIER_PATIENCE_S
@@ -104,7 +104,7 @@ def running(
     arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()
 ) -> AbstractContextManager[object]:
     """Returns the block in which a task runs, with all that follows from its end. See `arrive`."""
-    return use_session(arrive(arrivals, fields, after))
+    return serving(arrive(arrivals, fields, after))
 
 
 def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> Session | None:
