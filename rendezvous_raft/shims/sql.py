@@ -34,6 +34,8 @@ from rendezvous_raft.shims.sql_drivers import (
     UNKNOWN_TO_POSTGRES,
     error_code,
     of_this_thread,
+    packages_of,
+    unwrapped,
 )
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker
 
@@ -115,7 +117,7 @@ class SqlShim:
         if transaction.is_django:
             from rendezvous_raft.shims.sql_django import tagged_atomic  # noqa: PLC0415 - optional
 
-            connection = of_this_thread(connection)
+            connection = unwrapped(of_this_thread(connection))
             with tagged_atomic(self._tracker, transaction, connection, branch_id) as tracked_id:
                 yield tracked_id
             return
@@ -205,7 +207,8 @@ class _AnyTransaction:
         """Whether the COMMIT was sent. Any earlier error means that nothing was written."""
         self.is_committed = False
         """Whether it took effect. Functions that the application runs after it may still fail."""
-        modules = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
+        connection = unwrapped(connection)  # a proxy has the methods of both kinds of drivers
+        modules = packages_of(connection)
         self._driver = next((driver for driver in self.drivers if driver in modules), "")
         self.is_django = self._driver == "django"
         # Engines and pools have neither method.
@@ -221,7 +224,7 @@ class _AnyTransaction:
     @contextmanager
     def reserve(self) -> Generator[None]:
         """Refuses a second block on the same connection, whose end would commit the first."""
-        key = id(self._connection)
+        key = id(unwrapped(self._connection))
         if key in self._reserved:
             raise ValueError("the connection is in another tagged() block; use another connection")
         self._reserved.add(key)

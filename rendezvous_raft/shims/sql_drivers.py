@@ -13,6 +13,8 @@ ROLLED_BACK_BY_MYSQL = {1213, 3101}
 """Errors with which a COMMIT is refused: a deadlock or conflict in Galera or Group Replication."""
 UNKNOWN_TO_POSTGRES = ("08", "40003", "57P", "58", "XX")
 """Prefixes of errors that can end a connection after its COMMIT took effect."""
+PROXIES_MAX = 8
+"""Tracers around one connection."""
 
 MISSING_TABLE = (
     f"The table {MARKER_TABLE} must be in the schema of your data. Create it with: rendezvous"
@@ -20,11 +22,25 @@ MISSING_TABLE = (
 )
 
 
+def unwrapped(connection: Any) -> Any:
+    """Returns the object within the proxies of tracers, such as OpenTelemetry and ddtrace."""
+    for _ in range(PROXIES_MAX):
+        if (inner := getattr(connection, "__wrapped__", None)) is None:
+            break
+        connection = inner
+    return connection
+
+
+def packages_of(connection: object) -> set[str]:
+    """Returns the packages that define the class of an object and its base classes."""
+    return {kind.__module__.partition(".")[0] for kind in type(unwrapped(connection)).__mro__}
+
+
 def of_this_thread(connection: Any) -> Any:
     """Returns what stands behind an object that threads share, but that differs in each thread."""
-    if hasattr(connection, "registry"):  # `scoped_session` of SQLAlchemy
+    if hasattr(connection, "registry") and "sqlalchemy" in packages_of(connection):  # scoped
         return connection.registry()
-    if type(connection).__module__ == "django.utils.connection":
+    if type(unwrapped(connection)).__module__ == "django.utils.connection":
         from django.db import connections  # noqa: PLC0415 - the application has it
 
         return connections[connection.alias]
