@@ -1,4 +1,4 @@
-"""MariaDB: the markers, the probe and the shims, against real servers."""
+"""MariaDB and MySQL: the markers, the probe and the shims, against real servers."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pytest_asyncio
 from contract import FeedContract, MarkerContract, find, run_store, wait_until_found
 from instrumented_sql import InstrumentationContract, Post
 from original import LAYOUTS, close_as_original
+from plugins.oracle_mysql import OracleMysqlStore
 from sql_servers import SqlProbeContract, empty
 from sqlalchemy import Engine, bindparam, update
 from sqlalchemy import insert as sqlalchemy_insert
@@ -46,10 +47,19 @@ pytestmark = [
 ]
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def servers(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[SqlStore]:
+@pytest_asyncio.fixture(
+    scope="module",
+    loop_scope="module",
+    params=[
+        pytest.param(MysqlStore, id="mariadb"),
+        pytest.param(OracleMysqlStore, id="oracle", marks=pytest.mark.long),
+    ],
+)
+async def servers(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[SqlStore]:
     directory = tmp_path_factory.mktemp("store")
-    async for store in run_store(MysqlStore(directory, one_way_s=0.02)):
+    async for store in run_store(request.param(directory, one_way_s=0.02)):
         yield store
 
 
@@ -66,7 +76,7 @@ class TestProbe(SqlProbeContract):
     probe_of = staticmethod(mysql_probe)
     create_unsafe_table = "CREATE TABLE unsafe (id int) ENGINE=MyISAM"
     make_unsafe = "ALTER TABLE rendezvous_branches ENGINE=MyISAM"
-    show_limit = "SELECT @@max_statement_time * 1000"
+    show_limit = "SELECT /*M! @@max_statement_time * 1000 */ /*!80000 @@max_execution_time */"
 
 
 def address(url: str) -> dict[str, Any]:
