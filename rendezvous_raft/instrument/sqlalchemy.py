@@ -52,6 +52,8 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         yield Connection, "_exec_insertmany_context", Always(self._execute)
         for name in _ENDS:
             yield Connection, name, Always(self._end, name)
+        yield Connection, "commit_prepared", Always(self._recover, statements.COMMIT)
+        yield Connection, "rollback_prepared", Always(self._recover, statements.ROLLBACK)
 
     def link_to(self, target: Any) -> Link | None:
         """See `SqlInstrumentor.link_to`."""
@@ -84,12 +86,30 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
         if link.has_autocommit() and not link.dialect.is_mysql:
             statement = None  # most drivers send nothing
         with self._call(link, statement):
+            if isinstance(link.native, MysqlLink):
+                link.native.with_diagnostics("")
             original(connection, *arguments)
             if statement is None and link.native is None and self.tracked(link).state.is_open:
                 # Others, such as pg8000, end a transaction that the text BEGIN has opened.
                 state = self.tracked(link).state
                 state.is_unsure = state.may_have_committed = True
                 state.is_pristine = False
+
+    def _recover(
+        self,
+        end: Statement,
+        original: Hook,
+        connection: Connection,
+        xid: Any,
+        *more: Any,
+        **options: Any,
+    ) -> None:
+        # For MySQL, SQLAlchemy executes a text, which the other hook sees.
+        if not _is_supported(connection) or connection.dialect.name != "postgresql":
+            original(connection, xid, *more, **options)
+            return
+        with self._call(_SqlAlchemyLink(connection), statements.second_phase(end, xid)):
+            original(connection, xid, *more, **options)
 
     @contextmanager
     def _call(
@@ -205,9 +225,9 @@ class _SqlAlchemyLink(Link):
     async def ask_is_open(self) -> bool:
         return await (self.native.ask_is_open() if self.native else super().ask_is_open())
 
-    async def keep_diagnostics(self) -> None:
+    def note_write(self) -> None:
         if self.native is not None:
-            await self.native.keep_diagnostics()
+            self.native.note_write()
 
     def reopener(self) -> Reopen:
         if self.native is not None and self.connection.dialect.driver != "mysqldb":

@@ -15,7 +15,8 @@ from functools import partial
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.ordered import Write
 from rendezvous_raft.instrument.sql.catalog import Catalog, Facts, Rows
-from rendezvous_raft.instrument.sql.link import SAVEPOINT, Link, Reopen, Status
+from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, batches
+from rendezvous_raft.instrument.sql.link import Link, Reopen, Status
 from rendezvous_raft.instrument.sql.state import State
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLE, MISSING_TABLES, error_code
 
@@ -34,6 +35,12 @@ class Aside:
         self.fatal: Exception | None = None
         """The error with which one of them has lost the connection or the transaction."""
         self._link, self._state = link, state
+
+    @classmethod
+    def apart(cls, link: Link) -> Aside:
+        """Returns one for a new connection of our own, which knows nothing of its server yet."""
+        state = State(is_mysql=link.dialect.is_mysql, was_used=False)
+        return cls(link, state, Catalog(link.dialect, ""))
 
     def is_free(self) -> bool:
         """Returns whether the connection can take a statement of ours."""
@@ -56,13 +63,7 @@ class Aside:
 
     async def is_fixed(self) -> bool:
         """Returns whether the transaction keeps the snapshot of its first read."""
-        state, link = self._state, self._link
-        level = state.isolation or link.isolation() or state.session_isolation
-        if level == "" and (self.catalog.known_facts or not self._is_fresh()):
-            level = (await self.facts()).isolation
-        if not level and (rows := await self.ask(link.dialect.isolation)):
-            level = state.session_isolation = rows[0][0]
-        return "committed" not in (level or "").lower()
+        return "committed" not in await self._isolation()
 
     async def ask(self, query: str) -> Rows | None:
         """See `Ask`."""
@@ -78,8 +79,11 @@ class Aside:
         """Returns the markers that the connection sees. See `Dialect.look`."""
         await self._protect_snapshot()
         facts = await self.facts()
-        query = self.dialect.look(facts.schema(rule), branch_ids, is_subscriber=facts.is_subscriber)
-        return await self._run(query, "ROLLBACK")
+        rows: list[Sequence[str]] = []
+        for batch in batches(branch_ids):
+            query = self.dialect.look(facts.schema(rule), batch, is_ordered=facts.is_ordered)
+            rows += await self._run(query, "ROLLBACK")
+        return rows
 
     async def query(self, text: str) -> Rows:
         """Does what `ask` does for a query of a table, but raises its error."""
@@ -102,7 +106,9 @@ class Aside:
             for rule, branch_id in write.markers:
                 by_schema.setdefault(facts.schema(rule), []).append(branch_id)
         for schema, branch_ids in by_schema.items():
-            await self._run(self._link.dialect.insert(schema, branch_ids), "COMMIT")
+            trial = await self._trial(facts, schema)
+            for batch in batches(branch_ids):
+                await self._run(self.dialect.insert(schema, batch), "COMMIT", trial)
 
     async def insert_now(self, write: Write) -> None:
         """Commits markers without data. Uses another connection if this one has a transaction."""
@@ -129,7 +135,6 @@ class Aside:
         if not had_seal:
             return False
         try:
-            await self._link.keep_diagnostics()
             await self._link.run(f"RELEASE {SAVEPOINT}")
         except Exception:  # noqa: BLE001 - the caller assumes a commit
             return False
@@ -152,6 +157,29 @@ class Aside:
                 retry = partial(insert_elsewhere, self._link.reopener(), server, write)
                 write.marker_failed(error, retry, checks_server=True)
 
+    async def _isolation(self) -> str:
+        state, link = self._state, self._link
+        level = state.isolation or link.isolation() or state.session_isolation
+        if level == "" and (self.catalog.known_facts or not self._is_fresh()):
+            level = (await self.facts()).isolation
+        if not level and (rows := await self.ask(link.dialect.isolation)):
+            level = state.session_isolation = rows[0][-1]
+        return (level or "").lower()
+
+    async def _trial(self, facts: Facts, schema: str) -> str:
+        """Returns a statement that fails wherever a marker would, and writes nothing. Empty: none.
+
+        In PostgreSQL, a row that is written within a savepoint takes a second transaction id. So
+        only the trial gets one. It inserts a row that exists already. That checks the privileges,
+        constraints and row security, and keeps the table locked against changes.
+        """
+        state, note = self._state, self.catalog.lasting_notes.get(schema)
+        if self.dialect.is_mysql or not (note and state.is_open) or facts.has_triggers:
+            return ""
+        # At SERIALIZABLE, a new row can conflict with the looks of other transactions.
+        is_safe = await self._isolation() not in {"", "serializable"}
+        return self.dialect.add_note(schema, note) if is_safe else ""
+
     async def _protect_snapshot(self) -> None:
         if await self.would_fix_snapshot():
             raise RuntimeError("a query would fix the snapshot of the transaction too early")
@@ -161,13 +189,13 @@ class Aside:
         state = self._state
         return state.is_open and not state.snapshot.is_taken and not state.is_pristine
 
-    async def _run(self, text: str, verb: str) -> Rows:
+    async def _run(self, text: str, verb: str, trial: str = "") -> Rows:
         state = self._state
         if not self.is_free():
             raise RuntimeError("the connection is in a pipeline, has unread rows, or locks tables")
         try:
             if state.is_open and not state.is_pristine:
-                return await self._run_within(text)
+                return await self._run_within(text, trial)
             return await self._run_alone(verb, text)
         except Exception as error:
             is_undone = state.is_open and error_code(error) in MAY_ROLL_BACK
@@ -188,14 +216,21 @@ class Aside:
                 await link.run(f"{verb} AND CHAIN")  # repeats the BEGIN of the application
             elif not link.has_autocommit():
                 await link.end(verb)
+            if self._state.for_next and not self._state.is_open and link.status() in _USABLE:
+                await link.run(f"SET TRANSACTION {', '.join(self._state.for_next.values())}")
 
-    async def _run_within(self, text: str) -> Rows:
-        """Runs a statement in the open transaction, which survives its failure."""
+    async def _run_within(self, text: str, trial: str) -> Rows:
+        """Runs a statement in the open transaction, which survives its failure.
+
+        A statement that fails after its `_trial` has passed ends the transaction.
+        """
         link = self._link
         if link.dialect.is_mysql:
             return await link.run(text)
         try:
-            if text.startswith("INSERT"):  # without rows, all drivers need one round trip
+            if trial:  # without rows, all drivers need one round trip
+                return await link.run(f"{SAVEPOINT}; {trial}; RELEASE {SAVEPOINT}; {text}")
+            if text.startswith("INSERT"):
                 return await link.run(f"{SAVEPOINT}; {text}; RELEASE {SAVEPOINT}")
             await link.run(SAVEPOINT)
             rows = await link.run(text)
@@ -206,6 +241,7 @@ class Aside:
                     await link.run(f"ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}")
                 except Exception:  # noqa: BLE001 - the first error is the cause
                     self.fatal = error
+                    self.catalog.forget_facts()
             raise
         return rows
 
@@ -213,8 +249,7 @@ class Aside:
 async def insert_elsewhere(reopen: Reopen, identity: str | None, write: Write) -> None:
     """Commits markers on a new connection, to the server with this `Facts.identity`. None: any."""
     async with reopen() as link:
-        state = State(is_mysql=link.dialect.is_mysql, was_used=False)
-        aside = Aside(link, state, Catalog(link.dialect, ""))
+        aside = Aside.apart(link)
         if identity == "" or identity not in {None, (await aside.facts()).identity}:
             raise RuntimeError("another server has this address now, and may have lost the data")
         await aside.insert([write])

@@ -24,10 +24,12 @@ from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.instrument.sql import notes, statements
+from rendezvous_raft.instrument.sql import notes, prepared, statements
 from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside, insert_elsewhere
 from rendezvous_raft.instrument.sql.link import Address, Link, Peer, Status
 from rendezvous_raft.instrument.sql.lookout import Lookout
+from rendezvous_raft.instrument.sql.prepared import Prepared
+from rendezvous_raft.instrument.sql.privileges import Doubt
 from rendezvous_raft.instrument.sql.state import Outcome, State
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
 from rendezvous_raft.markers import BESIDE
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
 
 READ_ONLY = {"25006", 1290, 1792, 1836}
 """The errors of a server or a transaction that accepts no writes."""
+_SECOND_PHASE = {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
 _WITHOUT_SETTINGS = {Step.CHANGE, Step.BEGIN, Step.COMMIT, Step.ROLLBACK}
 
 
@@ -56,8 +59,10 @@ class Tracked:
         """The open transaction, for each request that has written in it."""
         self.due: list[Write] = []
         """Writes that have ended without their markers."""
-        self.prepared: tuple[str, list[Write]] = "", []
-        """The id and the writes of the last transaction that has passed its first phase."""
+        self.prepared: Prepared | None = None
+        """The last transaction that has passed its first phase."""
+        self.doubt: Doubt | None = None
+        """The only statement behind the writes, if its role cannot write their markers."""
         self.has_changed = False
         """Whether one of the writes is more than the call of a routine, which may only read."""
         self.rules: Sequence[Rule] | None = None
@@ -71,6 +76,8 @@ class Tracked:
         session = current_session()
         if session is None or owner.reader.is_idle(session):
             return True
+        if prepared.pending and any(one in prepared.pending for one in session.markers):
+            return False  # anybody may have committed it since the last read
         witness, rules = self.peer.witness, self.rules
         return rules is not None and all(witness.is_settled(session, one.service) for one in rules)
 
@@ -78,6 +85,8 @@ class Tracked:
         """Returns whether a statement with autocommit needs no `Call`. Most queries need none."""
         state = self.state
         if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
+            return False
+        if state.for_next:
             return False
         return statements.describe(text, is_mysql=is_mysql).is_plain_query and self.is_settled(
             owner
@@ -145,6 +154,7 @@ class Call:
         self._is_many, self._is_lazy = is_many, is_lazy
         self._had_autocommit = link.has_autocommit()
         self._is_marked = False
+        self._transaction_id = ""
         self._aside = Aside(link, self._state, owner.catalog(link.dialect, self.tracked.address))
         self._lookout = Lookout(owner, link, self._aside)
 
@@ -179,6 +189,8 @@ class Call:
             await self._join_writers()
             if self._aside.is_free():
                 await self._mark_transaction()
+                if statement.steps[0] is Step.PREPARE:
+                    self._transaction_id = await prepared.transaction_id(self._aside)
         if self._aside.fatal is not None:
             await self._give_up()
             if self._link.has_own_errors or self._link.status() is not Status.LOST:
@@ -194,6 +206,7 @@ class Call:
         else:
             if self._is_many and self._had_autocommit and not self._state.is_open:
                 self._state.may_have_committed = True
+            was_partial = self._state.may_have_committed
             outcome = self._state.advance(
                 statement,
                 error,
@@ -202,7 +215,12 @@ class Call:
                 has_autocommit=link.has_autocommit(),
             )
             if error is None:
-                self._note_effects(statement, outcome)
+                self._note_effects(statement)
+                if Step.PREPARE in statement.steps and outcome is not Outcome.ROLLED_BACK:
+                    is_partial = was_partial or Step.COMMIT in statement.steps
+                    await self._note_first_phase(statement, is_partial=is_partial)
+                elif statement.only_step in _SECOND_PHASE:
+                    await self._note_second_phase(statement)
         self._conclude(outcome)
         if link.status() is Status.LOST:
             tracked.abandon()
@@ -257,18 +275,25 @@ class Call:
         writes = bool(reach.written) and not await self._aside.is_read_only(
             in_doubt=not has_changed
         )
+        is_lazy = self._is_lazy
         self._is_lazy |= writes or statement.only_step is not Step.QUERY
         if reach.read and not has_waited:
             is_fixed = is_within and await self._aside.is_fixed()
             await self._wait(reach.read, state.snapshot if is_fixed else None)
         if writes:
+            is_first = not (self.tracked.writes or self.tracked.due)
             await self._begin(reach.written, session)
             self.tracked.has_changed |= has_changed
+            self._link.note_write()
+            if is_first and not (await self._aside.facts()).may_mark:
+                self.tracked.doubt = doubt = Doubt(statement, state, is_lazy=is_lazy)
+                await doubt.prepare(self._aside, is_pooled=self.tracked.peer.witness.is_pooled)
         if self.tracked.writes and is_within and statement.only_step is Step.UNKNOWN:
             await self._aside.seal()
 
     async def _begin(self, rules: Sequence[Rule], session: Session) -> None:
         tracked = self.tracked
+        tracked.doubt = None
         if not (tracked.writes or tracked.due):
             tracked.has_changed = False
         if session not in tracked.writes:
@@ -324,7 +349,7 @@ class Call:
 
     # After the call
 
-    def _note_effects(self, statement: Statement, outcome: Outcome) -> None:
+    def _note_effects(self, statement: Statement) -> None:
         tracked, step = self.tracked, statement.only_step
         if Step.DEFINITION in statement.steps:
             self._aside.catalog.forget_names()
@@ -332,23 +357,50 @@ class Call:
             tracked.peer.has_variables |= statement.sets_variable
             if step not in _WITHOUT_SETTINGS:
                 tracked.peer.settings = None
-        if step is Step.PREPARE and outcome is Outcome.COMMITTED and tracked.writes:
-            # Any connection may commit it, so no marker can follow it.
-            tracked.prepared = statement.subject, list(tracked.writes.values())
-            tracked.writes.clear()
-            for write in tracked.prepared[1]:
-                write.marker_is_due(is_committed=False)
-        elif step in {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}:
-            writes = tracked.prepared[1] if tracked.prepared[0] == statement.subject else []
-            for write in writes if step is Step.COMMIT_PREPARED else ():
-                write.committed()
-            tracked.roll_back(writes if step is Step.ROLLBACK_PREPARED else ())
-        elif "use" in statement.words and statement.subject:
+        if "use" in statement.words and statement.subject:
             tracked.address = tracked.address._replace(database=statement.subject)
             tracked.rules = None
             tracked.peer = Peer(
                 has_variables=tracked.peer.has_variables, reopen=tracked.peer.reopen
             )
+
+    async def _note_first_phase(self, statement: Statement, *, is_partial: bool) -> None:
+        """Hands the writes to a `Prepared`. No marker may follow them before the second phase."""
+        tracked, state = self.tracked, self._state
+        if not (tracked.writes and state.prepares(statement)):
+            return
+        writes, tracked.writes = list(tracked.writes.values()), {}
+        name, number = statement.subject, self._transaction_id
+        tracked.prepared = Prepared(
+            self._link,
+            writes,
+            identity=(self._aside.catalog.known_facts or await self._aside.facts()).identity,
+            name=name,
+            number=number or await prepared.transaction_id(self._aside, name[1:-1]),
+            is_marked=self._is_marked,
+            is_partial=is_partial,
+        )
+
+    async def _note_second_phase(self, statement: Statement) -> None:
+        tracked, session, own = self.tracked, self._session, self.tracked.prepared
+        is_commit = statement.only_step is Step.COMMIT_PREPARED
+        if own is None or own.name != statement.subject:
+            own = None
+            if session is not None or not is_commit:
+                await prepared.catch_up(
+                    session if is_commit else None, is_async=self._link.is_async
+                )
+        else:
+            tracked.due += own.end(is_committed=is_commit)
+        if own is not None and own.name:
+            tracked.prepared = None  # another transaction may get the same name
+        # A transaction also belongs to the request that commits it, such as that of a coordinator.
+        is_new = is_commit and session is not None and not (own and own.belongs_to(session))
+        if session and is_new and (rules := self._owner.select(tracked.address.server)):
+            reach = await self._aside.catalog.reach(statements.UNKNOWN, rules, self._aside.ask)
+            if reach.written:
+                await self._begin(reach.written, session)
+                tracked.has_changed = True
 
     def _conclude(self, outcome: Outcome) -> None:
         self.tracked.conclude(outcome, is_marked=self._is_marked)
@@ -366,6 +418,12 @@ class Call:
             return
         if state.is_unsure and self._aside.is_free():
             await self._ask_is_open()
+        if tracked.doubt and self._aside.is_free():
+            doubt, tracked.doubt = tracked.doubt, None
+            if await doubt.is_refuted(self._aside):
+                writes = [*tracked.writes.values(), *tracked.due]
+                tracked.writes, tracked.due = {}, []
+                tracked.roll_back(writes)
         if tracked.due and self._aside.is_free() and (not state.is_open or state.is_pristine):
             await self._mark_afterwards()
         unclear = tracked.writes.values() if state.may_have_committed else ()
@@ -373,10 +431,9 @@ class Call:
             write.marker_is_due(is_committed=True)
 
     async def _mark_afterwards(self) -> None:
-        link, tracked = self._link, self.tracked
+        tracked = self.tracked
         writes, tracked.due = tracked.due, []
         try:
-            await link.keep_diagnostics()
             await self._aside.insert(writes)
         except BaseException as error:
             if error_code(error) in READ_ONLY and not (tracked.has_changed or self._state.is_open):

@@ -12,7 +12,14 @@ from dataclasses import dataclass, field
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.instrument.sql.dialects import Dialect, is_plain, literals
+from rendezvous_raft.instrument.sql.dialects import (
+    COMMIT_ORDER,
+    ISOLATION,
+    Dialect,
+    batches,
+    is_plain,
+    literals,
+)
 from rendezvous_raft.instrument.sql.statements import Statement, Step
 from rendezvous_raft.tracking.writes import ServerClock
 
@@ -21,7 +28,7 @@ FRESH_S = 60.0
 NAMES_MAX = 20_000
 """Names of one database that a process remembers."""
 ASKED_MAX = 1_000
-"""Names in one question. A statement with more counts as relevant."""
+"""New names in one statement of the application. One with more counts as relevant."""
 
 Rows = Sequence[Sequence[str]]
 Ask = Callable[[str], Awaitable[Rows | None]]
@@ -58,6 +65,12 @@ class Facts:
     """Those whose table has `HORIZON_COMMENT`."""
     is_subscriber: bool = False
     """Whether it is a logical replica."""
+    is_ordered: bool = True
+    """False: a marker proves earlier writes only under `Dialect.is_complete`."""
+    may_mark: bool = True
+    """Whether the role that has asked may write markers."""
+    has_triggers: bool = True
+    """Whether a table of markers runs more code for a new row than for one that it has."""
     clock: ServerClock = field(default_factory=ServerClock)
 
     def allows_horizon(self, schema: str) -> bool:
@@ -94,6 +107,8 @@ class Catalog:
         self.database = database
         self.origins: dict[str, str] = {}
         """What contexts say of writes, by the schema of the markers."""
+        self.lasting_notes: dict[str, str] = {}
+        """A row that each table of markers has for good, by its schema."""
         self.tidy: set[str] = set()
         """The schemas whose table of markers needs no work until these answers expire."""
         self._names: dict[str, tuple[Sequence[str], str]] = {}
@@ -104,23 +119,30 @@ class Catalog:
         """Returns the facts, for which only the first call asks the server."""
         for query in self._dialect.facts if self.known_facts is None else ():
             if rows := await ask(query):
+                variables = await ask(self._dialect.variables) if self._dialect.variables else ()
+                if variables is None:
+                    break
+                values = {row[0]: row[1] for row in variables}
                 origin, identity, isolation, is_read_only, now_s, is_subscriber, *_ = rows[0]
                 self.known_facts = Facts(
                     origin,
                     identity,
-                    isolation,
+                    next((values[name] for name in ISOLATION if name in values), isolation),
                     is_read_only == "1",
                     schemas=tuple(row[-1] for row in rows if row[-1]),
                     with_horizon=tuple(row[-1] for row in rows if row[-2] == "1"),
                     is_subscriber=is_subscriber == "1",
+                    is_ordered=is_subscriber != "1" and COMMIT_ORDER not in values,
+                    may_mark=any(row[-3] == "1" for row in rows),
+                    has_triggers=any(row[-4] == "1" for row in rows),
                     clock=ServerClock(int(float(now_s) * 1_000)),
                 )
                 break
-        return self.known_facts or Facts()
+        return self.known_facts or Facts(is_ordered=not self._dialect.is_mysql)
 
     def forget_facts(self) -> None:
         """Makes `facts` ask again."""
-        self.known_facts, self.origins = None, {}
+        self.known_facts, self.origins, self.lasting_notes = None, {}, {}
 
     def forget_names(self) -> None:
         """Notes that this process has changed the schema."""
@@ -153,14 +175,19 @@ class Catalog:
             tables,
         )
 
+    async def runs_code(self, statement: Statement, ask: Ask) -> bool:
+        """Returns whether a statement may call a function that can write with other privileges."""
+        known = await self._look_up(statement.calls, ask)
+        return any("w" in letters and "x" in letters for _, letters in known.values())
+
     async def _look_up(
         self, words: frozenset[str], ask: Ask
     ) -> dict[str, tuple[Sequence[str], str]]:
         if len(self._names) > NAMES_MAX:
             self.forget_names()
         known = self._names
-        new = [word for word in words if word not in known and is_plain(word)]
-        if 0 < len(new) <= ASKED_MAX:
+        unknown = [word for word in words if word not in known and is_plain(word)]
+        for new in batches(unknown) if 0 < len(unknown) <= ASKED_MAX else ():
             rows = await ask(self._dialect.names.format(names=literals(new)))
             if rows is not None:
                 tables: dict[str, set[str]] = {word: set() for word in new}
@@ -171,7 +198,7 @@ class Catalog:
                         tables[asked].update((table, f"{schema}.{table}") if table else ())
                         hidden[asked].update(letters)
                 known.update({word: (tuple(tables[word]), "".join(hidden[word])) for word in new})
-        return {word: known.get(word, ((), "rcw")) for word in words}
+        return {word: known.get(word, ((), "rcwx")) for word in words}
 
     async def _is_here(self, rule: Rule, ask: Ask) -> bool:
         """Returns whether the database has tables of a rule. Its monitors watch no other one."""

@@ -1,15 +1,23 @@
-"""The statements that the instrumentation sends. All their columns are text, and never NULL."""
+"""The statements that the instrumentation sends. All their columns are text, and never NULL.
+
+None of them may pin a connection in RDS Proxy. So they set no variable, prepare no statement, have
+no executable comment, and stay below 16 KB.
+"""
 # ruff: noqa: S608 - only constants, and values that `literals` has checked
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from rendezvous_raft.limits import GENERATED_ID
 from rendezvous_raft.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
 from rendezvous_raft.protocol import horizon
+
+BATCH_CHARACTERS_MAX = 4_000
+"""The length of a list of literals. A statement has it up to three times."""
+SAVEPOINT = "SAVEPOINT rendezvous"
 
 is_plain = re.compile(r"[\w$.:/@~=+ -]*", re.ASCII).fullmatch
 """Whether a text needs no escapes, in any encoding, mode or style of parameters."""
@@ -23,6 +31,20 @@ def literals(values: Iterable[str]) -> str:
     return ", ".join(f"'{value}'" for value in values)
 
 
+def batches(values: Iterable[str]) -> Iterator[list[str]]:
+    """Yields the values in groups that fit into one statement."""
+    batch: list[str] = []
+    length = 0
+    for value in values:
+        if batch and length + len(value) > BATCH_CHARACTERS_MAX:
+            yield batch
+            batch, length = [], 0
+        batch.append(value)
+        length += len(value) + len("(''), ")
+    if batch:
+        yield batch
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dialect:
     """How to talk to one kind of server."""
@@ -33,8 +55,10 @@ class Dialect:
     """Writing a branch again has no effect (V10)."""
     facts: tuple[str, ...]
     """The first of these that works returns the fields of `Facts`, with a row for each schema."""
+    variables: str
+    """Returns the settings whose names differ between servers, each with its name. Empty: none."""
     isolation: str
-    """Returns the isolation level, without taking a snapshot."""
+    """Returns the isolation level in its last column, without taking a snapshot."""
     is_read_only: str
     backend: str
     """An expression for the id of the connection, as the server knows it."""
@@ -52,7 +76,7 @@ class Dialect:
     names: str
     """For each table or function among `{names}`: the word, its schema, its name if it is a table,
     and letters for what it hides. `r`: using it reads other tables. `c`: changing it changes other
-    tables. `w`: calling it writes."""
+    tables. `w`: calling it writes. `x`: calling it may run code with other privileges."""
     tables: str
 
     def table(self, schema: str) -> str:
@@ -65,10 +89,10 @@ class Dialect:
         rows = ", ".join(f"({literals([branch_id])})" for branch_id in branch_ids)
         return f"INSERT INTO {self.table(schema)} (branch_id) VALUES {rows} {self.on_duplicate}"
 
-    def look(self, schema: str, branch_ids: Iterable[str], *, is_subscriber: bool) -> str:
+    def look(self, schema: str, branch_ids: Iterable[str], *, is_ordered: bool) -> str:
         """Returns the query for markers, each with the `backend` that has found it."""
         wanted = f"branch_id IN ({literals(branch_ids)})"
-        if is_subscriber or self.is_mysql:  # Pgpool sends queries of catalogs to the primary
+        if not is_ordered:  # only then, because Pgpool sends queries of catalogs to the primary
             wanted += f" AND {self.is_complete}"
         return f"SELECT branch_id, {self.backend} FROM {self.table(schema)} WHERE {wanted}"
 
@@ -107,6 +131,9 @@ _POSTGRES_FACTS = f"""
 SELECT {{origin}}, extract(epoch FROM pg_postmaster_start_time())::text, s.reset_val,
   pg_is_in_recovery()::int::text, extract(epoch FROM clock_timestamp())::text,
   EXISTS (SELECT FROM pg_catalog.pg_subscription_rel)::int::text,
+  coalesce(c.relhastriggers OR c.relhasrules OR c.relkind <> 'r', false)::int::text,
+  coalesce(has_table_privilege(c.oid, 'INSERT') AND has_schema_privilege(n.oid, 'USAGE')
+    AND current_setting('default_transaction_read_only') = 'off', false)::int::text,
   coalesce(obj_description(c.oid, 'pg_class') = '{HORIZON_COMMENT}', false)::int::text,
   coalesce(n.nspname::text, '')
 FROM pg_catalog.pg_settings s LEFT JOIN ({_RELATIONS}) ON c.relname = '{MARKER_TABLE}'
@@ -118,6 +145,7 @@ POSTGRES = Dialect(
     quote='"',
     on_duplicate="ON CONFLICT DO NOTHING",
     facts=tuple(_POSTGRES_FACTS.format(origin=origin) for origin in (_POSTGRES_ORIGIN, "''")),
+    variables="",
     isolation="SHOW transaction_isolation",
     is_read_only="SELECT pg_is_in_recovery()::int::text",
     backend="pg_backend_pid()::text",
@@ -154,14 +182,18 @@ SELECT c.relname::text, n.nspname::text, c.relname::text, CASE
 FROM {_RELATIONS} WHERE c.relname IN ({{names}}) AND c.relkind IN ('r', 'v', 'm', 'f', 'p')
 AND n.nspname NOT IN ('pg_catalog', 'information_schema')
 UNION SELECT proname::text, '', '', CASE provolatile WHEN 'v' THEN 'rw' ELSE 'r' END
-FROM pg_catalog.pg_proc WHERE proname IN ({{names}}) AND provolatile <> 'i'
+  || CASE WHEN prosecdef OR lanname NOT IN ('c', 'internal') THEN 'x' ELSE '' END
+FROM pg_catalog.pg_proc JOIN pg_catalog.pg_language l ON l.oid = prolang
+WHERE proname IN ({{names}}) AND provolatile <> 'i'
 AND (pronamespace <> 'pg_catalog'::regnamespace OR proname ~ '^(lo_|lowrite|setval)|_to_xml')""",
     tables=f"SELECT n.nspname::text, c.relname::text FROM {_RELATIONS}"
     " WHERE c.relkind IN ('r', 'v', 'm', 'f', 'p')",
 )
 
-# Only MariaDB executes the first comment, and only MySQL the second.
-_MYSQL_ISOLATION = "/*M! @@{0}.tx_isolation */ /*!50720 @@{0}.transaction_isolation */"
+ISOLATION = ("transaction_isolation", "tx_isolation")
+"""MySQL has only the first name, and MariaDB before 11.1 only the second."""
+COMMIT_ORDER = "replica_preserve_commit_order"
+"""A server with this variable can commit the transactions of its primary in another order."""
 _MYSQL_READ_ONLY = "IF(CONCAT(@@global.read_only) IN ('0', 'OFF'), '0', '1')"
 _MAY_SEE_TRIGGERS = "privilege_type = 'TRIGGER' AND REPLACE(grantee, '''', '') = CURRENT_USER()"
 
@@ -171,15 +203,19 @@ MYSQL = Dialect(
     on_duplicate="ON DUPLICATE KEY UPDATE branch_id = branch_id",
     facts=(
         f"""
-SELECT '', CONCAT(@@hostname, ':', @@server_id), {_MYSQL_ISOLATION.format("global")},
-  {_MYSQL_READ_ONLY}, CONCAT(UNIX_TIMESTAMP()), '0',
+SELECT '', CONCAT(@@hostname, ':', @@server_id), '',
+  {_MYSQL_READ_ONLY}, CONCAT(UNIX_TIMESTAMP()), '0', '0',
+  IF(EXISTS (SELECT 1 FROM information_schema.columns
+    WHERE table_name = '{MARKER_TABLE}' AND LOCATE('insert', privileges)), '1', '0'),
   IF(t.table_comment = '{HORIZON_COMMENT}', '1', '0'), COALESCE(t.table_schema, '')
 FROM (SELECT 1) one LEFT JOIN (
   SELECT table_schema, table_comment FROM information_schema.tables
   WHERE table_name = '{MARKER_TABLE}' LIMIT 100
 ) t ON TRUE""",
     ),
-    isolation="SELECT " + _MYSQL_ISOLATION.format("session"),
+    variables="SHOW GLOBAL VARIABLES"
+    f" WHERE Variable_name IN ({literals([*ISOLATION, COMMIT_ORDER])})",
+    isolation=f"SHOW SESSION VARIABLES WHERE Variable_name IN ({literals(ISOLATION)})",
     is_read_only="SELECT " + _MYSQL_READ_ONLY,
     backend="CONCAT(CONNECTION_ID())",
     # The upper bits of UUID_SHORT() are the time at which the server started.
@@ -190,8 +226,7 @@ FROM (SELECT 1) one LEFT JOIN (
     " FROM information_schema.innodb_trx WHERE trx_rows_modified > 0",
     from_unix_time="FROM_UNIXTIME",
     matches="REGEXP",
-    is_complete="TRUE"
-    " /*!80026 AND (@@replica_parallel_workers < 2 OR @@replica_preserve_commit_order) */",
+    is_complete=f"(@@replica_parallel_workers < 2 OR @@{COMMIT_ORDER})",
     # MySQL hides triggers from most users, and does not enforce what a function declares.
     names=f"""
 SELECT LOWER(t.table_name), t.table_schema, t.table_name, CASE
@@ -211,7 +246,7 @@ FROM information_schema.tables t
 WHERE t.table_schema = DATABASE() AND LOWER(t.table_name) IN ({{names}})
 UNION ALL SELECT LOWER(schema_name), '', '', 'rc' FROM information_schema.schemata
 WHERE LOWER(schema_name) IN ({{names}}) AND NOT schema_name <=> DATABASE()
-UNION ALL SELECT LOWER(routine_name), '', '', 'rw' FROM information_schema.routines
+UNION ALL SELECT LOWER(routine_name), '', '', 'rwx' FROM information_schema.routines
 WHERE routine_type = 'FUNCTION' AND LOWER(routine_name) IN ({{names}})""",
     tables="SELECT table_schema, table_name FROM information_schema.tables",
 )

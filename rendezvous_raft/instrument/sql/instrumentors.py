@@ -15,13 +15,13 @@ from importlib import import_module
 from typing import Any, ClassVar, Self
 
 from rendezvous_raft.instrument.imports import after_import, forget
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
+from rendezvous_raft.instrument.instrumentor import Always, Hook, Patcher, Rule
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.sql.call import Call, Tracked
 from rendezvous_raft.instrument.sql.catalog import Catalog, SqlRule
 from rendezvous_raft.instrument.sql.dialects import Dialect
 from rendezvous_raft.instrument.sql.link import Address, Link
-from rendezvous_raft.shims.sql_drivers import of_this_thread
+from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 
 ADAPTERS = {
     "alembic": "rendezvous_raft.instrument.sql.adapters.alembic",
@@ -32,6 +32,7 @@ ADAPTERS = {
     "psycopg2": "rendezvous_raft.instrument.sql.adapters.psycopg2",
     "pymysql": "rendezvous_raft.instrument.sql.adapters.pymysql",
     "sqlalchemy": "rendezvous_raft.instrument.sql.adapters.sqlalchemy",
+    "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm",
 }
 MAPPERS = ("django.db.backends.utils", "sqlalchemy")
 """The libraries that can send a read to the primary. Only `when_late` needs their hooks."""
@@ -51,6 +52,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._connections: dict[int, Tracked] = {}
         self._catalogs: dict[Address, Catalog] = {}
         self._additions: list[Callable[[], None]] = []
+        self._watchers: list[Patcher] = []
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
         self.unfit_until_s: dict[Hashable, float] = {}
@@ -78,18 +80,24 @@ class SqlInstrumentor(OrderedInstrumentor):
             for library in (*self.libraries, *(MAPPERS if moves else ())):
                 self._additions.append(partial(self._add, library))
                 after_import(library, self._additions[-1])
+            self._additions.append(self._watch_flushes)
+            after_import("sqlalchemy.orm", self._additions[-1])
         return self
 
     def uninstrument(self) -> None:
         """See `Patcher.uninstrument`."""
         while self._additions:
             forget(self._additions.pop())
+        while self._watchers:
+            self._watchers.pop().uninstrument()
         super().uninstrument()
         self._connections.clear()
 
     async def checkpoint(self, target: object) -> bool:
         """See `OrderedInstrumentor.checkpoint`. Takes connections of Django and SQLAlchemy too."""
         connection: Any = of_this_thread(target)
+        if packages_of(connection).isdisjoint(("django", "sqlalchemy", *self.libraries)):
+            return False  # a `Database` of pymongo has every attribute
         if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio
             link = await connection.run_sync(self.link_to)
         else:
@@ -113,7 +121,9 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     def known(self, connection: object) -> Tracked | None:
         """Does the same for a connection of a driver that the hooks have seen."""
-        return self._connections.get(id(connection))
+        return self._connections.get(id(connection)) or self._connections.get(
+            id(unwrapped(connection))
+        )
 
     def whole_rules(self, server: str) -> list[Rule] | None:
         """Returns the rules of a server, or None if one of them has patterns."""
@@ -157,6 +167,9 @@ class SqlInstrumentor(OrderedInstrumentor):
         hooks = () if is_alias else adapter(library).hooks()
         self._replace([(owner, name, Always(hook, self)) for owner, name, hook in hooks])
 
+    def _watch_flushes(self) -> None:
+        self._watchers.append(adapter("sqlalchemy.orm").FlushWatcher(()).instrument())
+
     def _forget(self, key: int, pid: int) -> None:
         tracked = self._connections.pop(key, None)
         if tracked is not None and pid == os.getpid():  # a parent process may still commit
@@ -190,7 +203,7 @@ def adapter(library: str) -> Any:
 
 def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
     """Returns the link to a connection, if it belongs to one of these libraries."""
-    connection = getattr(connection, "__wrapped__", connection)  # the proxy of a tracer
-    modules = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
+    connection = unwrapped(connection)
+    modules = packages_of(connection)
     links = (adapter(name).link_to(connection) for name in libraries if name in modules)
     return next(links, None)

@@ -10,11 +10,10 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from rendezvous_raft.instrument.sql.catalog import Rows
-from rendezvous_raft.instrument.sql.dialects import Dialect
+from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.sources import Witness
 
-SAVEPOINT = "SAVEPOINT rendezvous"
 NO_TRANSACTION = {"25P01", 1305}
 """The errors of PostgreSQL and MySQL for a savepoint outside of a transaction."""
 
@@ -122,6 +121,9 @@ class Link(ABC):
         """Returns whether a connection that is new to the hooks may have a snapshot."""
         return self.status() is Status.OPEN
 
+    def note_write(self) -> None:  # noqa: B027 - only MySQL cares
+        """Notes that the statement of the application may write."""
+
     async def begin(self) -> None:
         """Begins a transaction, as the next statement would without autocommit."""
         await self.run("BEGIN" if self.has_autocommit() else "SELECT ''")
@@ -140,9 +142,6 @@ class Link(ABC):
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             return error_code(error) not in NO_TRANSACTION
         return True
-
-    async def keep_diagnostics(self) -> None:  # noqa: B027 - only MySQL has any
-        """Saves what the server remembers of the last statement, before a marker replaces it."""
 
 
 def as_text(value: object, encoding: str = "utf-8") -> str:

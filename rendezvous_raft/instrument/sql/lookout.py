@@ -11,9 +11,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
 from typing import TYPE_CHECKING, Any
 
+from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.instrument.sql import notes
+from rendezvous_raft.instrument.sql import notes, prepared
 from rendezvous_raft.instrument.sql.aside import Aside
+from rendezvous_raft.instrument.sql.dialects import batches
 from rendezvous_raft.instrument.sql.link import Link, Status
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.sources import Absence, Snapshot, Source, Witness
@@ -63,6 +65,8 @@ class Lookout:
         """
         reader, is_async = self._owner.reader, self._link.is_async
         self._is_lazy = is_lazy
+        if prepared.pending:
+            await prepared.catch_up(current_session(), is_async=is_async)
         if reader.is_standalone and await self._aside.would_fix_snapshot():
             await self._wait_apart(rules)
         await reader.wait(rules, self.source(snapshot, hold=self._hold), is_async=is_async)
@@ -149,8 +153,8 @@ class Lookout:
         missing = {one for one in branch_ids if not ledger.lacks_marker(one, identity)}
         try:
             await link.begin()
-            if missing:
-                query = link.dialect.look(schema, missing, is_subscriber=facts.is_subscriber)
+            for batch in batches(list(missing)):
+                query = link.dialect.look(schema, batch, is_ordered=facts.is_ordered)
                 missing -= {row[0] for row in await link.run(query)}
             if missing:
                 stored = [row[0] for row in await link.run(link.dialect.notes(schema))]

@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.sql.aside import Aside
-from rendezvous_raft.instrument.sql.dialects import is_plain
+from rendezvous_raft.instrument.sql.dialects import batches, is_plain
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.origins import Origin
 from rendezvous_raft.tracking.sources import Absence
@@ -30,9 +30,11 @@ async def origin_of_write(aside: Aside, rule: Rule) -> str:
     """Returns the origin that a context gives a write. The server is asked once a minute."""
     catalog, facts = aside.catalog, await aside.facts()
     if (schema := facts.schema(rule)) not in catalog.origins:
+        if aside.dialect.is_mysql and await aside.would_fix_snapshot():
+            return (await _origin(aside, schema, ())).text
         notes = [row[0] for row in await aside.ask(aside.dialect.notes(schema)) or ()]
         facts.clock.stay_after(horizon.latest(notes))
-        catalog.origins[schema] = (await _origin(aside, schema, notes)).text
+        await _remember(aside, schema, notes)
     return catalog.origins[schema]
 
 
@@ -54,7 +56,7 @@ async def tidy(aside: Aside, rule: Rule) -> None:
         if not horizon.origin_ids(notes):
             await aside.change(aside.dialect.add_note(schema, horizon.ORIGIN + facts.clock.ulid()))
             notes = [row[0] for row in await aside.query(aside.dialect.notes(schema))]
-            catalog.origins[schema] = (await _origin(aside, schema, notes)).text
+            await _remember(aside, schema, notes)
         if facts.allows_horizon(schema) and await _delete_some(aside, schema, notes):
             catalog.tidy.discard(schema)
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
@@ -78,9 +80,17 @@ async def _delete_some(aside: Aside, schema: str, notes: Sequence[str]) -> bool:
     rows = await aside.query(
         dialect.old_markers(schema, latest, (now_ms - horizon.AGE_MS) // 1_000)
     )
-    if old := [branch_id for (branch_id,) in rows if is_plain(branch_id)]:
-        await aside.change(dialect.delete(schema, old))
+    old = [branch_id for (branch_id,) in rows if is_plain(branch_id)]
+    for batch in batches(old):
+        await aside.change(dialect.delete(schema, batch))
     return bool(old) and len(rows) == horizon.DELETED_AT_ONCE_MAX
+
+
+async def _remember(aside: Aside, schema: str, notes: Sequence[str]) -> None:
+    aside.catalog.origins[schema] = (await _origin(aside, schema, notes)).text
+    for note in notes:
+        if note.startswith(horizon.ORIGIN) and is_plain(note):
+            aside.catalog.lasting_notes[schema] = note
 
 
 async def _origin(aside: Aside, schema: str, notes: Sequence[str]) -> Origin:

@@ -16,6 +16,16 @@ from rendezvous_raft.tracking.sources import Snapshot
 MYSQL_CLIENT_ERRORS = range(2000, 3000)
 MYSQL_UNCLEAR_ERRORS = {0, 1020, 1053, 1180, 1205, 1206, 1317, 1927}
 """Errors that may end more than their statement, such as a timeout of a lock or a shutdown."""
+MYSQL_EARLY_ERRORS = {1064, 1142, 1146, 1792}
+"""Errors that come before a statement begins its transaction."""
+_CHOICES = {
+    "uncommitted": ("level", "ISOLATION LEVEL READ UNCOMMITTED"),
+    "committed": ("level", "ISOLATION LEVEL READ COMMITTED"),
+    "repeatable": ("level", "ISOLATION LEVEL REPEATABLE READ"),
+    "serializable": ("level", "ISOLATION LEVEL SERIALIZABLE"),
+    "only": ("access", "READ ONLY"),
+    "write": ("access", "READ WRITE"),
+}
 _WITHIN_TRANSACTION = {Step.QUERY, Step.CHANGE, Step.SETTING}
 _ENDS = {Step.COMMIT, Step.ROLLBACK, Step.PREPARE, Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
 
@@ -41,6 +51,8 @@ class State:
         """Whether LOCK TABLES of MySQL keeps the connection from the table of markers."""
         self.session_isolation: str | None = ""
         """The level that a statement has set for the connection. None: an unknown one."""
+        self.for_next: dict[str, str] = {}
+        """What SET TRANSACTION of MySQL has chosen. A statement of ours would use it up."""
         self._is_mysql = is_mysql
         self._reset()
         if was_used:
@@ -75,11 +87,16 @@ class State:
             return False
         return first in {Step.COMMIT, Step.PREPARE}
 
+    def prepares(self, statement: Statement) -> bool:
+        """Returns whether a call leaves a prepared transaction behind."""
+        ends = [step for step in statement.steps if step in _ENDS]
+        return ends[-1:] == [Step.PREPARE]
+
     def takes_snapshot(self, statement: Statement) -> bool:
         """Returns whether a statement would fix the snapshot at REPEATABLE READ."""
         if self._is_mysql and statement.only_step in {Step.CHANGE, Step.DEFINITION}:
             return "select" in statement.words
-        return not DATA_STEPS.isdisjoint(statement.steps)
+        return not (DATA_STEPS.isdisjoint(statement.steps) or self._is_inert(statement))
 
     def note_snapshot(self) -> None:
         """Notes that the transaction has read."""
@@ -131,7 +148,13 @@ class State:
             isolation = self.isolation if steps[-1] is Step.BEGIN else ""
             outcome, self.isolation = self._end(outcome), isolation
         self._note_details(statement, error, is_new=ends or not was_open)
+        if self._is_mysql and (self.for_next or "transaction" in statement.words):
+            self._note_choices(statement, error)
         return outcome
+
+    def _is_inert(self, statement: Statement) -> bool:
+        """Returns whether a query has no table. In MySQL, it then begins no transaction."""
+        return self._is_mysql and statement.is_plain_query and not statement.reads
 
     def _infer(
         self,
@@ -159,7 +182,7 @@ class State:
             return True
         if not steps <= quiet or code in MYSQL_UNCLEAR_ERRORS:
             self.is_open = self.is_unsure = self.may_have_committed = True
-        elif not has_autocommit:
+        elif not (has_autocommit or self._is_inert(statement)):
             # A ROLLBACK of ours would undo a savepoint, or the settings for the next transaction.
             is_lasting = "savepoint" in statement.words or _is_for_transaction(statement)
             self.is_open |= steps != {Step.SETTING} or is_lasting or not self._is_mysql
@@ -182,13 +205,27 @@ class State:
         if statement.sets_isolation:
             is_weak = error is None and bool({"committed", "uncommitted"} & statement.words)
             if _is_for_transaction(statement):
-                self.isolation = "read committed" if is_weak else "repeatable read"
+                strong = "repeatable read" if "repeatable" in statement.words else "serializable"
+                self.isolation = "read committed" if is_weak else strong
             else:
                 is_weak &= "session" in statement.words
-                self.isolation = "repeatable read" if self.is_open else ""
+                self.isolation = "serializable" if self.is_open else ""
                 self.session_isolation = "read committed" if is_weak and self._is_mysql else None
         elif self.session_isolation and {"reset", "discard"} & statement.words:
             self.session_isolation = None
+
+    def _note_choices(self, statement: Statement, error: BaseException | None) -> None:
+        words, step = statement.words, statement.only_step
+        if step is Step.SETTING and {"set", "transaction"} <= words and "global" not in words:
+            for word, (kind, choice) in _CHOICES.items() if error is None else ():
+                if word in words and "session" in words:
+                    self.for_next.pop(kind, None)
+                elif word in words:
+                    self.for_next[kind] = choice
+        elif step is Step.SETTING or (step is Step.QUERY and not statement.reads):
+            return  # it begins no transaction
+        elif error is None or error_code(error) not in MYSQL_EARLY_ERRORS:
+            self.for_next = {}
 
     def _end(self, outcome: Outcome) -> Outcome:
         if outcome is Outcome.ROLLED_BACK and self.may_have_committed:

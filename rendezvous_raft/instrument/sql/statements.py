@@ -64,6 +64,8 @@ class Statement:
     """Whether it may leave something in the connection that only the application knows about."""
     is_plain_query: bool = False
     """Whether it is one query that can do nothing but read."""
+    is_temporary: bool = False
+    """Whether it is one statement that creates or drops a temporary object."""
 
     @property
     def only_step(self) -> Step | None:
@@ -79,6 +81,12 @@ COMMIT_PREPARED = Statement((Step.COMMIT_PREPARED,))
 ROLLBACK_PREPARED = Statement((Step.ROLLBACK_PREPARED,))
 SETTING = Statement((Step.SETTING,))
 UNKNOWN = Statement((Step.UNKNOWN,), reads=True)
+
+
+def second_phase(end: Statement, xid: object) -> Statement:
+    """Returns COMMIT or ROLLBACK for a prepared transaction. None: that of the connection."""
+    step = Step.COMMIT_PREPARED if end is COMMIT else Step.ROLLBACK_PREPARED
+    return Statement((step,), subject="" if xid is None else f"'{xid}'")
 
 
 def describe(text: str, *, is_mysql: bool) -> Statement:
@@ -150,6 +158,10 @@ _HARMLESS = _set(
     " pg_advisory_unlock_all round row_count row_number set_config substring sum trim upper version"
 )
 """Common words before a parenthesis. The list only spares a question to the server."""
+_HARMLESS_IN_MYSQL = _HARMLESS | _set(
+    "concat_ws connection_id convert date_add date_format date_sub floor group_concat if ifnull"
+    " isnull json_extract json_unquote left match against replace right unix_timestamp uuid"
+)
 
 _TEXT = r"{0}(?:[^{0}]++|{0}{0})*+{0}"
 _ESCAPED = r"{0}(?:[^{0}\\]++|\\.|{0}{0})*+{0}"
@@ -229,16 +241,18 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
                 reads = True
             break
     subject = ""
-    if steps[0] in _TWO_PHASE:
-        subject = text.partition("'")[2].rpartition("'")[0]
+    if not _TWO_PHASE.isdisjoint(steps):
+        subject = "".join(_TRANSACTION_NAME.findall(text)[-1:])
     elif any(part[0] == "use" for part in parts) and (used := _USE.findall(text)):
         subject = used[-1].strip("`")
     sets = any(part[0] in {"set", "begin", "start"} for part in parts) or "set_config" in words
     sets_isolation = sets and "isolation" in text.lower()
-    names = _names(words), _names(calls - _HARMLESS)
+    names, calls = _names(words), calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS)
     sets_variable = (sets or "temporary" in words) and bool(_VARIABLE.search(text))
-    is_plain = steps == [Step.QUERY] and not (names[1] or sets)
-    return Statement(tuple(steps), reads, *names, sets_isolation, subject, sets_variable, is_plain)
+    is_plain = steps == [Step.QUERY] and not (_names(calls) or sets)
+    is_temporary = len(parts) == 1 and _is_temporary(parts[0])
+    details = sets_isolation, subject, sets_variable, is_plain, is_temporary
+    return Statement(tuple(steps), reads, names, _names(calls), *details)
 
 
 _SOURCES = _set(
@@ -251,11 +265,20 @@ _VARIABLE = re.compile(
     r"|\bset_config\s*\(\s*+(?!'(?:timezone|search_path)')",
     re.IGNORECASE,
 )
+_TRANSACTION_NAME = re.compile(
+    r"\b(?:prepare\s+transaction|prepared|xa\s+(?:end|commit|rollback))\s*+"
+    r"((?:\w*+'[^']*+'|0x\w++)(?:\s*+,\s*+\w*+(?:'[^']*+')?)*+)",
+    re.IGNORECASE,
+)
 _USE = re.compile(r"\buse\b\s*+(`[^`]++`|[\w$]++)(?=\s*+(?:;|$|/\*|--|#))", re.IGNORECASE)
 
 
 def _names(tokens: set[str]) -> frozenset[str]:
     return frozenset(token.removeprefix('"') for token in tokens - {"(", ")"})
+
+
+def _is_temporary(part: list[str]) -> bool:
+    return part[0] in {"create", "drop"} and part[1:2] in (["temporary"], ["temp"])
 
 
 def _step(part: list[str], *, is_mysql: bool) -> Step:

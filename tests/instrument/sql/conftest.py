@@ -11,8 +11,8 @@ def servers(tmp_path_factory):
     from sql_rig import Servers  # the quick tests lack its drivers
 
     with ExitStack() as stack:
-        start = cache(lambda kind: Servers(stack, tmp_path_factory.mktemp("sql"), is_mysql=kind))
-        yield lambda driver: start("mysql" in driver)
+        start = cache(lambda kind: Servers(stack, tmp_path_factory.mktemp("sql"), kind))
+        yield lambda driver: start(driver.partition("@")[2] or "mysql" * ("mysql" in driver))
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ import psycopg2
 import pymysql
 import pytest
 import sqlalchemy
+from plugins.oracle_mysql import OracleMysqlStore
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rendezvous_raft import DeadlineExceeded
@@ -62,7 +63,17 @@ BOTH = ["psycopg", "pymysql"]
 
 
 def using(drivers):
-    return pytest.mark.parametrize("rig", drivers, indirect=True)
+    return pytest.mark.parametrize("rig", with_oracle(drivers), indirect=True)
+
+
+def with_oracle(drivers):
+    """Adds Oracle's MySQL for the drivers that otherwise get MariaDB."""
+    again = [one for one in drivers if isinstance(one, str) and "mysql" in one]
+    return [*drivers, *(long(f"{one}@oracle") for one in again)]
+
+
+def long(value):
+    return pytest.param(value, marks=pytest.mark.long)
 
 
 def is_held(connection, text=READ):
@@ -79,15 +90,16 @@ def mysql_options(url):
 
 
 class Servers:
-    def __init__(self, stack, directory, *, is_mysql):
-        self.is_mysql = is_mysql
+    def __init__(self, stack, directory, kind):
+        self.is_mysql = is_mysql = bool(kind)
         loop = asyncio.new_event_loop()  # for the link between the servers
         thread = threading.Thread(target=loop.run_forever, daemon=True)
         thread.start()
         stack.callback(loop.close)
         stack.callback(thread.join)
         stack.callback(loop.call_soon_threadsafe, loop.stop)
-        store = (MysqlStore if is_mysql else PostgresStore)(directory, one_way_s=0)
+        stores = {"": PostgresStore, "mysql": MysqlStore, "oracle": OracleMysqlStore}
+        store = stores[kind](directory, one_way_s=0)
         try:
             asyncio.run_coroutine_threadsafe(store.start(), loop).result()
         except GeoStoreError as error:
@@ -121,6 +133,15 @@ class Servers:
                 cursor.execute(statement)
             return cursor.description and list(cursor.fetchall())
 
+    def unseen(self, text):
+        """Runs a statement on the primary, past the hooks, as another process would."""
+        admin = self._admins["eu"]
+        if self.is_mysql:
+            admin._execute_command(pymysql.constants.COMMAND.COM_QUERY, text)
+            admin._read_query_result()
+        else:
+            assert not admin.pgconn.exec_(text.encode()).error_message
+
     def markers(self, region="eu"):
         rows = self.sql("SELECT * FROM rendezvous_branches", region=region)
         return {row[0] for row in rows if not row[0].startswith("=")}
@@ -140,8 +161,9 @@ class Servers:
 class Proxy(ExitStack):
     """One address, which leads new connections to `target`, and counts their round trips."""
 
-    def __init__(self, target):
+    def __init__(self, target, sent=None):
         super().__init__()
+        self._sent = [] if sent is None else sent
         self.target, self.round_trips = target, 0
         self._listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.url = target.replace(str(urlsplit(target).port), str(self._listener.getsockname()[1]))
@@ -168,6 +190,10 @@ class Proxy(ExitStack):
                         is_awaited[one] = False
                     else:
                         self.round_trips += not is_awaited[peers[one]]
+                        if is_awaited[peers[one]] and self._sent:
+                            self._sent[-1] += data
+                        else:
+                            self._sent.append(data)
                         is_awaited[peers[one]] = True
                     peers[one].sendall(data)
                 else:
@@ -220,7 +246,7 @@ class Rig(ExitStack):
 
     def __init__(self, servers, driver):
         super().__init__()
-        self.servers, self.driver, self.sql = servers, driver, servers.sql
+        self.servers, self.driver, self.sql = servers, driver.partition("@")[0], servers.sql
         self.sql("DELETE FROM items", "DELETE FROM rendezvous_branches")
         servers.replicate()
         self.node = self.enter_context(TestServer())
@@ -234,6 +260,7 @@ class Rig(ExitStack):
         clients = {"client": self.client, "async_client": self.node.async_client("us")}
         patches = kind([rule], standalone=standalone, **clients)
         self.callback(patches.instrument().uninstrument)
+        return patches
 
     def done(self, result):
         """Returns the result of a call of any driver."""

@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from psycopg2.extensions import AsIs
-from sql_programs import MIXED, programs, run
+from sql_programs import MIXED, programs, run, tour
 from sql_rig import (
     BOTH,
     BUMP,
@@ -37,7 +37,9 @@ from sql_rig import (
     Proxy,
     Rig,
     is_held,
+    long,
     using,
+    with_oracle,
 )
 from sqlalchemy.orm import Session
 
@@ -51,7 +53,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("driver", with_oracle(DRIVERS))
 def test_calls_do_the_same_and_no_read_is_stale(servers, driver, autocommit):
     @settings(
         max_examples=int(os.environ.get("SQL_EXAMPLES", "5")),
@@ -74,6 +76,29 @@ def test_calls_do_the_same_and_no_read_is_stale(servers, driver, autocommit):
 
     pair = servers(driver)
     compare()
+
+
+@pytest.mark.parametrize("autocommit", [long(False), True])
+@pytest.mark.parametrize("driver", [*with_oracle(BOTH), long("asyncpg")])
+def test_a_session_keeps_all_its_state(servers, driver, autocommit):
+    seen = []
+    for is_instrumented in (False, True):
+        with Rig(servers(driver), driver) as rig:
+            seen.append(
+                run(
+                    rig,
+                    tour(driver),
+                    autocommit=autocommit,
+                    is_instrumented=is_instrumented,
+                    forgets=True,
+                )
+            )
+    differences = [
+        f"{[call for call, *_ in seen[0][max(at - 5, 0) : at]]}: {instrumented} is not {plain}"
+        for at, (plain, instrumented) in enumerate(zip(*seen, strict=True))
+        if instrumented != plain
+    ]
+    assert not differences, "\n".join(differences)
 
 
 def assert_tracked(rig, count):

@@ -31,6 +31,7 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
 )
 from rendezvous_raft.instrument.sql.statements import Statement, Step
+from rendezvous_raft.shims.sql_drivers import unwrapped
 
 
 class AsyncpgLink(Link):
@@ -66,8 +67,9 @@ class AsyncpgLink(Link):
     async def run(self, text: str) -> Rows:
         """See `Link.run`."""
         protocol = self.connection._protocol
-        if text.startswith("SHOW"):
-            return as_rows(await self.connection._execute(text, (), 0, None))
+        if text.startswith("SHOW"):  # without a name, the prepared statement does not last
+            shown = await self.connection._get_statement(text, None, use_cache=False)
+            return as_rows(await protocol.bind_execute(shown, (), "", 0, False, None))
         if not text.lstrip().startswith("SELECT"):
             await protocol.query(text, None)
             return []
@@ -106,7 +108,7 @@ class AsyncpgLink(Link):
 
 def link_to(connection: Any) -> Link | None:
     """Returns the link to a connection, which may be from a pool."""
-    connection = getattr(connection, "_con", connection)
+    connection = unwrapped(getattr(connection, "_con", connection))
     return AsyncpgLink(connection) if isinstance(connection, asyncpg.Connection) else None
 
 

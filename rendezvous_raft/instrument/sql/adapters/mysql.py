@@ -1,15 +1,14 @@
 """What the adapters for PyMySQL and mysqlclient share.
 
-MySQL remembers the row count and the warnings of the last statement. After a write with autocommit,
-that statement is our marker. So a link saves them first, and answers the questions about them.
+A link keeps the `Diagnostics` of its connection: it shows them each statement of the application,
+and saves them before each statement of ours.
 """
 
 from __future__ import annotations
 
-import re
 from abc import abstractmethod
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,6 +17,7 @@ from rendezvous_raft.instrument.instrumentor import Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows
+from rendezvous_raft.instrument.sql.diagnostics import Diagnostics, Result
 from rendezvous_raft.instrument.sql.dialects import MYSQL
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import (
@@ -25,53 +25,7 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
 )
 
-_SHOW = re.compile(r"\s*show\s+(count\(\*\)\s+)?warnings(\s+limit[\d\s,]+)?[\s;]*", re.IGNORECASE)
-_COUNT = re.compile(
-    r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|`[^`]*+`|[()]"""
-    r"|(?P<rows>(?<![\w.])row_count\(\s*\))|(?P<warnings>@@(?:session\.)?warning_count\b)",
-    re.IGNORECASE | re.DOTALL,
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Diagnostics:
-    """What the server knew about the last statement of the application."""
-
-    row_count: int
-    insert_id: int
-    warnings: Rows
-
-    def answer(self, text: str) -> str:
-        """Returns a statement with these values in place of its questions about them."""
-        if shown := _SHOW.fullmatch(text):
-            if shown[1]:
-                return f"SELECT {len(self.warnings)} AS `@@session.warning_count`"
-            rows = " UNION ALL ".join(
-                f"SELECT '{level}' AS Level, {int(code)} AS Code,"
-                f" _utf8mb4 X'{message.encode(errors='replace').hex()}' AS Message"
-                for level, code, message in self.warnings
-            )
-            return rows + (shown[2] or "") if rows else text
-        if "_count" not in text.lower():
-            return text
-        depth = 0
-
-        def fill(found: re.Match[str]) -> str:
-            nonlocal depth
-            if found.lastgroup is None:
-                depth += (found[0] == "(") - (found[0] == ")")
-                return found[0]
-            value = self.row_count if found["rows"] else len(self.warnings)
-            before, after = text[: found.start()].strip().lower(), text[found.end() :].lstrip()
-            is_listed = before.startswith("select") and before.endswith(("select", ","))
-            is_column = is_listed and not depth and after[:1] in ",;"
-            return f"{value} AS `{found[0]}`" if is_column else f"({value})"
-
-        return _COUNT.sub(fill, text)
-
-
-saved: WeakKeyDictionary[Any, Diagnostics] = WeakKeyDictionary()
-"""For the connections whose last statement is a marker."""
+diagnostics_of: WeakKeyDictionary[Any, Diagnostics] = WeakKeyDictionary()
 
 
 class MysqlLink(Link):
@@ -80,8 +34,17 @@ class MysqlLink(Link):
     dialect = MYSQL
 
     @abstractmethod
-    def last_counts(self) -> tuple[int, int]:
-        """Returns what `ROW_COUNT()` and `@@warning_count` would."""
+    def last_result(self) -> Result:
+        """Returns what the driver knows of the last statement."""
+
+    @abstractmethod
+    async def send(self, text: str) -> Rows:
+        """Does what `Link.run` does, without regard to the diagnostics."""
+
+    async def run(self, text: str) -> Rows:
+        """See `Link.run`."""
+        await self.diagnostics().save(self.send)
+        return await self.send(text)
 
     def has_autocommit(self) -> bool:
         """See `Link.has_autocommit`."""
@@ -91,25 +54,33 @@ class MysqlLink(Link):
         """See `Link.backend`."""
         return int(self.connection.thread_id())
 
-    async def keep_diagnostics(self) -> None:
-        """See `Link.keep_diagnostics`."""
-        if self.connection not in saved:
-            (row_count, warning_count), insert_id = self.last_counts(), self.connection.insert_id()
-            warnings = await self.run("SHOW WARNINGS") if warning_count else ()
-            saved[self.connection] = Diagnostics(row_count, insert_id, warnings)
+    def note_write(self) -> None:
+        """See `Link.note_write`."""
+        self.diagnostics().may_write = True
 
-    def with_diagnostics(self, query: Any) -> Any:
-        """Returns the application's next statement. Only one that asks for them is changed."""
-        if (diagnostics := saved.pop(self.connection, None)) is None:
+    def with_diagnostics(self, query: Any, text: str | None = None) -> Any:
+        """Returns the application's next statement. Only one that asks for them is changed.
+
+        Args:
+            query: The statement. Empty: a command without a result, such as a commit.
+            text: The same as text, if the caller has that.
+        """
+        if not self.connection.open:
             return query
-        encoding = self.connection.encoding
-        text = as_text(query, encoding)
-        if (answer := diagnostics.answer(text)) == text:
+        text = as_text(query, self.connection.encoding) if text is None else text
+        if (answer := self.diagnostics().answer(text)) is text:
             return query
-        # MySQL forgets the warnings with the next query. MariaDB waits for one that uses a table.
-        if _SHOW.fullmatch(text) or "MariaDB" in self.connection.get_server_info():
-            saved[self.connection] = replace(diagnostics, row_count=-1, insert_id=0)
-        return answer if isinstance(query, str) else answer.encode(encoding, "surrogateescape")
+        is_text = isinstance(query, str)
+        return answer if is_text else answer.encode(self.connection.encoding, "surrogateescape")
+
+    def diagnostics(self) -> Diagnostics:
+        """Returns those of the connection, after it has shown them the last result."""
+        if (known := diagnostics_of.get(self.connection)) is None:
+            is_mariadb = "MariaDB" in self.connection.get_server_info()
+            known = diagnostics_of[self.connection] = Diagnostics(is_mariadb=is_mariadb)
+        if known.unseen is not None and self.connection.open:
+            known.note(self.last_result() if known.unseen else Result(0, has_conditions=False))
+        return known
 
 
 def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, str, Hook]]:
@@ -128,8 +99,8 @@ def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, s
         if name == "select_db":
             database = as_text(next(iter((*arguments, *options.values())), ""))
             statement = replace(statement, words=frozenset({"use"}), subject=database)
-        with outermost(owner, link(connection), statement):
-            saved.pop(connection, None)
+        with outermost(owner, own := link(connection), statement):
+            own.with_diagnostics("")
             return original(connection, *arguments, **options)
 
     for name in _COMMANDS:
@@ -147,6 +118,7 @@ _COMMANDS = {
 
 
 def _show_warnings(_: object, original: Hook, connection: Any) -> Any:
-    if (diagnostics := saved.get(connection)) is None:
+    known = diagnostics_of.get(connection)
+    if known is None or not known.is_displaced or known.conditions is None:
         return original(connection)
-    return tuple((level, int(code), message) for level, code, message in diagnostics.warnings)
+    return tuple((level, int(code), message) for level, code, message in known.conditions)

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -15,9 +15,14 @@ from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
 from rendezvous_raft.instrument.instrumentor import Hook
 from rendezvous_raft.instrument.sql import statements
-from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink, connection_hooks, saved
+from rendezvous_raft.instrument.sql.adapters.mysql import (
+    MysqlLink,
+    connection_hooks,
+    diagnostics_of,
+)
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows
+from rendezvous_raft.instrument.sql.diagnostics import Result
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import (
     Address,
@@ -36,6 +41,9 @@ _settings: WeakKeyDictionary[Any, partial[Any]] = WeakKeyDictionary()
 """The call that has opened each connection."""
 _unread: WeakSet[Any] = WeakSet()
 """The connections that may have outstanding results."""
+_RECALLED = ("insert_id", "affected_rows", "warning_count", "info")
+_recalled: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+"""What these methods of a connection returned before a statement of ours."""
 
 
 class MysqldbLink(MysqlLink):
@@ -59,22 +67,27 @@ class MysqldbLink(MysqlLink):
         """See `Link.was_used`."""
         return self.connection not in _settings and not self.has_autocommit()
 
-    def last_counts(self) -> tuple[int, int]:
-        """See `MysqlLink.last_counts`."""
+    def last_result(self) -> Result:
+        """See `MysqlLink.last_result`."""
         one = self.connection
-        return -1 if one.field_count() else one.affected_rows(), one.warning_count()
+        if one.errno():
+            return Result()
+        count, has_conditions = one.affected_rows(), bool(one.warning_count())
+        if not one.field_count():
+            return Result(count, has_conditions)
+        return Result(-1, has_conditions, count if 0 <= count < 2**63 else None)
 
     async def run(self, text: str) -> Rows:
         """See `Link.run`."""
+        one = self.connection
+        _recalled[one] = {name: getattr(one, name)() for name in _RECALLED}
+        return await super().run(text)
+
+    async def send(self, text: str) -> Rows:
+        """See `MysqlLink.send`."""
         _mysql.connection.query(self.connection, text.encode(self.connection.encoding))
         result = self.connection.store_result()
         return as_rows(result and result.fetch_row(0))
-
-    async def ask_is_open(self) -> bool:
-        """See `Link.ask_is_open`."""
-        with suppress(self.connection.Error):
-            await self.keep_diagnostics()
-        return await super().ask_is_open()
 
     def reopener(self) -> Reopen:
         """See `Link.reopener`."""
@@ -103,8 +116,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         (Connection, "close", _close),
         (Connection, "query", _query),
         (Connection, "next_result", _next_result),
-        (Connection, "insert_id", partial(_recall, "insert_id")),
-        (Connection, "affected_rows", partial(_recall, "row_count")),
+        *((Connection, name, partial(_recall, name)) for name in _RECALLED),
         (BaseCursor, "_query", _execute),
     )
     for kind, name, hook in found:
@@ -138,7 +150,7 @@ def _query(owner: SqlInstrumentor, original: Hook, connection: Any, query: Any) 
     link, text = MysqldbLink(connection), as_text(query, connection.encoding)
     with outermost(owner, link, text, is_lazy=True):
         _unread.discard(connection)
-        original(connection, link.with_diagnostics(query))
+        original(connection, link.with_diagnostics(query, text))
         if connection.field_count() or _has_more(connection, text):
             _unread.add(connection)
 
@@ -150,14 +162,23 @@ def _has_more(connection: Any, text: str) -> bool:
 
 
 def _next_result(owner: SqlInstrumentor, original: Hook, connection: Any) -> Any:
+    if not connection.open:
+        return original(connection)
+    link = MysqldbLink(connection)
+    known = link.diagnostics()  # the call resets the counts of the driver, even without a result
     if connection not in _unread:
         return original(connection)
-    with outermost(owner, MysqldbLink(connection), None):
+    with outermost(owner, link, None):
         _unread.discard(connection)
+        known.unseen = known.latest
         if (answer := original(connection)) == 0:
             _unread.add(connection)
+        else:
+            known.unseen = None
         return answer
 
 
-def _recall(field: str, _: object, original: Hook, connection: Any) -> Any:
-    return getattr(saved[connection], field) if connection in saved else original(connection)
+def _recall(name: str, _: object, original: Hook, connection: Any) -> Any:
+    known = diagnostics_of.get(connection)
+    is_displaced = known is not None and known.is_displaced and connection in _recalled
+    return _recalled[connection][name] if is_displaced else original(connection)

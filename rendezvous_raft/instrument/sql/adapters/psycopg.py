@@ -190,12 +190,12 @@ def _query(cursor: Any, arguments: Any, options: Any, **details: bool) -> _Plan 
 
 def _end(name: str, connection: Any, arguments: Any, options: Any) -> _Plan | None:
     statement, two_phase = _ENDS[name], connection._tpc
-    is_refused = connection._num_transactions or bool(two_phase) != name.startswith("tpc")
-    if is_refused or any((*arguments, *options.values())):
-        return None
-    if two_phase and two_phase[1]:
-        is_commit = statement is statements.COMMIT
-        statement = statements.COMMIT_PREPARED if is_commit else statements.ROLLBACK_PREPARED
+    xid = next(iter((*arguments, *options.values())), None)
+    is_own = name.startswith("tpc") and xid is None
+    if connection._num_transactions or bool(two_phase) != is_own:
+        return None  # the driver refuses it
+    if xid is not None or (two_phase and two_phase[1]):
+        statement = statements.second_phase(statement, xid)
     return _Plan(connection, statement, synchronizes=not connection.autocommit)
 
 

@@ -289,10 +289,11 @@ def _end(
 ) -> Any:
     with _lock(connection):
         statement: Statement | None = _ENDS[name]
-        if connection.status == extensions.STATUS_PREPARED:
-            is_commit = statement is statements.COMMIT
-            statement = statements.COMMIT_PREPARED if is_commit else statements.ROLLBACK_PREPARED
-            statement = statement if name.startswith("tpc") else None
+        is_two_phase = name.startswith("tpc")
+        if is_two_phase and arguments and connection.status == extensions.STATUS_READY:
+            statement = statements.second_phase(_ENDS[name], arguments[0])
+        elif connection.status == extensions.STATUS_PREPARED:
+            statement = statements.second_phase(_ENDS[name], None) if is_two_phase else None
         elif connection.status != extensions.STATUS_BEGIN:
             statement = None  # the driver ends only a transaction that it has begun
         with outermost(owner, Psycopg2Link(connection), statement):

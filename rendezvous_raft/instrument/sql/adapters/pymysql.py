@@ -12,9 +12,14 @@ from pymysql.constants import COMMAND, SERVER_STATUS
 from pymysql.cursors import SSCursor
 
 from rendezvous_raft.instrument.instrumentor import Hook
-from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink, connection_hooks
+from rendezvous_raft.instrument.sql.adapters.mysql import (
+    MysqlLink,
+    connection_hooks,
+    diagnostics_of,
+)
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows
+from rendezvous_raft.instrument.sql.diagnostics import Result
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import (
     Address,
@@ -48,14 +53,16 @@ class PymysqlLink(MysqlLink):
         has_read = self.connection._result is not None and not self.has_autocommit()
         return has_read or self._has_flag()
 
-    def last_counts(self) -> tuple[int, int]:
-        """See `MysqlLink.last_counts`."""
+    def last_result(self) -> Result:
+        """See `MysqlLink.last_result`."""
         if (result := self.connection._result) is None:
-            return 0, 0
-        return -1 if result.description else result.affected_rows, result.warning_count
+            return Result()
+        rows = None if result.rows is None else result.affected_rows
+        row_count = -1 if result.description else result.affected_rows
+        return Result(row_count, bool(result.warning_count), rows)
 
-    async def run(self, text: str) -> Rows:
-        """See `Link.run`."""
+    async def send(self, text: str) -> Rows:
+        """See `MysqlLink.send`."""
         connection = self.connection
         result, decoders, connection.decoders = connection._result, connection.decoders, {}
         try:
@@ -114,7 +121,7 @@ def _query(
 ) -> Any:
     link, text = PymysqlLink(connection), as_text(sql, connection.encoding)
     with outermost(owner, link, text, is_lazy=any((*more, *options.values()))):
-        return original(connection, link.with_diagnostics(sql), *more, **options)
+        return original(connection, link.with_diagnostics(sql, text), *more, **options)
 
 
 def _next_result(
@@ -142,4 +149,5 @@ def _connect(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
     owner.closed(connection)
+    diagnostics_of.pop(connection, None)
     original(connection, *arguments, **options)

@@ -1,0 +1,72 @@
+"""Warns if the context of a request leaves while a `Session` of SQLAlchemy holds changes back.
+
+The database has seen nothing of them, so the context names no write. We cannot name one in advance,
+because the session chooses its connection only in the flush. Flushing it ourselves would change
+when the application gets its errors and takes its locks.
+"""
+# ruff: noqa: SLF001 - the library has no event for a changed attribute
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any
+
+from sqlalchemy.orm import InstanceState, Session
+
+from rendezvous_raft.context import current_session
+from rendezvous_raft.instrument.instrumentor import Hook, Patcher
+
+NOT_FLUSHED = (
+    "The context of a request was sent, as with a task or a message, while a session of SQLAlchemy"
+    " had not flushed its changes to %s. The receiver does not wait for them, and may read stale"
+    " data. Call session.flush() or session.commit() before you send"
+)
+_NOTE = "_rendezvous_first_change"
+"""The attribute of a session with the request, its `exports` and the class of the first change."""
+
+_log = logging.getLogger(__name__)
+
+
+class FlushWatcher(Patcher):
+    """Compares how often the context had left at a session's first change, and at its flush."""
+
+    def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
+        """See `Patcher.hooks`."""
+        yield Session, "_before_attach", _attach
+        yield InstanceState, "_modified_event", _modify
+        yield Session, "_flush", _flush
+
+
+def _attach(original: Hook, session: Any, state: Any, *more: Any) -> Any:
+    _note_change(session, state)
+    return original(session, state, *more)
+
+
+def _modify(original: Hook, state: Any, /, *arguments: Any, **options: Any) -> Any:
+    if not state.modified and state.session_id and (session := state.session) is not None:
+        _note_change(session, state)
+    return original(state, *arguments, **options)
+
+
+def _note_change(session: Any, state: Any) -> None:
+    if session._is_clean() and (request := current_session()) is not None:
+        setattr(session, _NOTE, (request, request.exports, state.class_.__qualname__))
+
+
+def _flush(original: Hook, session: Any, /, *arguments: Any, **options: Any) -> Any:
+    request, exports, model = vars(session).pop(_NOTE, (None, 0, ""))
+    if request is None or request.exports == exports:
+        return original(session, *arguments, **options)
+    named = set(request.markers)
+    result = original(session, *arguments, **options)
+    # Without a new marker, the context has named the transaction, or no rule is for the data.
+    if not named.issuperset(request.markers):
+        _warn_once(model)
+    return result
+
+
+@lru_cache(maxsize=1_000)
+def _warn_once(model: str) -> None:
+    _log.warning(NOT_FLUSHED, model)
