@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import suppress as ignore
 from urllib.parse import urlsplit
 
 import pytest
@@ -201,8 +200,8 @@ class TwoPhases:
 
     def _clean(self):
         self.writer.close()
-        with ignore(Exception):
-            self._try("rollback", is_seen=False)
+        if self._rig.sql("XA RECOVER" if self._rig.servers.is_mysql else "TABLE pg_prepared_xacts"):
+            self.end_elsewhere("rollback", is_seen=False)
 
 
 @in_both_modes
