@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress as ignore
 from functools import partial
 
 from rendezvous_raft.instrument.instrumentor import Rule
@@ -19,6 +20,7 @@ from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, batches
 from rendezvous_raft.instrument.sql.link import Link, Reopen, Status
 from rendezvous_raft.instrument.sql.state import State
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLE, MISSING_TABLES, error_code
+from rendezvous_raft.tracking.blocks import suppress
 
 OTHER_DATABASE = "If the database is not that of the service, set `servers` in the rule"
 ALREADY_FAILED = "25P02"
@@ -48,6 +50,11 @@ class Aside:
 
     async def facts(self) -> Facts:
         """See `Catalog.facts`."""
+        is_needed = self.catalog.known_facts is None and self.dialect.is_mysql
+        if is_needed and await self.would_fix_snapshot():  # as information_schema does in MySQL
+            with ignore(Exception), suppress():  # tidy: allow swallowing: this one asks instead
+                async with self._link.reopener()() as other:
+                    await self.catalog.facts(Aside.apart(other).ask)
         return await self.catalog.facts(self.ask)
 
     async def origin(self) -> str:
