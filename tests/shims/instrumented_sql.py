@@ -123,9 +123,15 @@ class InstrumentationContract:
                 connection.execute(insert(Post), [{"id": "p1", "body": b""}])
             write_elsewhere(rendezvous_server)
             instrumentor.rules = (replace(POSTS, timeout=0.01),)
-            for statement in (select(Like.id), text("SELECT 1")):
-                with engine.begin() as connection, pytest.raises(DeadlineExceeded):
-                    connection.execute(statement)
+            with engine.begin() as connection, pytest.raises(DeadlineExceeded):
+                connection.execute(select(Like.id))
+            with engine.begin() as connection:
+                first = "SELECT 1"
+                if engine.dialect.name == "mysql":  # there, only a table fixes the snapshot
+                    connection.execute(text(first))
+                    first += f" FROM {Like.__tablename__}"
+                with pytest.raises(DeadlineExceeded):
+                    connection.execute(text(first))
             instrumentor.rules = (POSTS,)
             with engine.begin() as connection:
                 rendezvous_server.when_blocked(lambda: rendezvous_server.become_visible("posts"))
