@@ -152,8 +152,11 @@ def use_context(context: RendezvousContext | None) -> Generator[Session | None]:
         ...     current_context().min_revision
         7
     """
-    with use_session(None if context is None else Session(context)) as session:
-        yield session
+    block, token = _begin(None if context is None else Session(context))
+    try:
+        yield block.session
+    finally:
+        _end(block, token)
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import filterfalse
+from operator import methodcaller
 from urllib.parse import quote, unquote
 
 from rendezvous_raft.context import baggage as w3c
@@ -41,6 +42,7 @@ _FORMAT_VERSION = "1"
 _SAFE_CHARACTERS = "/:@"  # allowed in ids, and never quoted, like letters, digits and `_.-~`
 _ID = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}")
 _is_id = _ID.fullmatch
+_name_and_value = methodcaller("split", "=", 1)
 _IDENTITY = re.compile(CLUSTER_IDENTITY_PATTERN)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -252,12 +254,9 @@ def _parse_text(text: str) -> tuple[RendezvousContext | None, str]:
     if version != _FORMAT_VERSION:
         is_other_version = version.isascii() and version.isdigit()
         return None, "version" if is_other_version else "malformed"
-    values: dict[str, str] = {}
-    for pair in fields:
-        name, separator, value = pair.partition("=")
-        if not separator or name in values:
-            return None, "malformed"
-        values[name] = value
+    values = dict(map(_name_and_value, fields))  # raises ValueError for a field without a value
+    if len(values) < len(fields):
+        return None, "malformed"
     revision = values.get("v", "0")
     quoted_ids = tuple(filter(None, values.get("q", "").split(",")))
     if not (revision.isascii() and revision.isdigit()) or len(quoted_ids) > CONTEXT_BRANCHES_MAX:

@@ -11,7 +11,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from traceback import walk_tb
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -118,17 +118,29 @@ class _Call:
     store: Any
     connection: Any
     commands: Sequence[Command]
-    send: Callable[[Any], Any]
-    """Executes it on a connection."""
+    original: Hook
+    arguments: tuple[Any, ...]
+    """Those of `original` after the store and the connection."""
+    options: dict[str, Any]
     is_pipeline: bool = False
     """Whether it is a pipeline without a transaction."""
     is_batch: bool = False
     """Whether the result is a list with an answer for each command."""
     checkpoint: list[Rule] | None = None
 
-    @property
-    def is_async(self) -> bool:
-        return isinstance(self.store, redis.asyncio.Redis)
+    is_async: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.is_async = _is_async(type(self.store))
+
+    def send(self, connection: Any) -> Any:
+        """Executes it on a connection. For asyncio, the result has to be awaited."""
+        return self.original(self.store, connection, *self.arguments, **self.options)
+
+
+@cache
+def _is_async(kind: type) -> bool:
+    return issubclass(kind, redis.asyncio.Redis)
 
 
 class RedisInstrumentor(OrderedInstrumentor):
@@ -172,22 +184,19 @@ class RedisInstrumentor(OrderedInstrumentor):
         return bool(rules)
 
     def _command(
-        self, original: Hook, store: Any, connection: Any, name: Any, /, *words: Any, **options: Any
+        self, original: Hook, store: Any, connection: Any, /, *arguments: Any, **options: Any
     ) -> Any:
-        def send(used: Any) -> Any:
-            return original(store, used, name, *words, **options)
+        call = _Call(store, connection, (arguments[1:],), original, arguments, options)
+        if _CHECKPOINT in options and options[_CHECKPOINT][0] is self:
+            call.checkpoint = options.pop(_CHECKPOINT)[1]
+        return self._begin(call)
 
-        is_checkpoint = _CHECKPOINT in options and options[_CHECKPOINT][0] is self
-        checkpoint = options.pop(_CHECKPOINT)[1] if is_checkpoint else None
-        return self._begin(_Call(store, connection, [words], send, checkpoint=checkpoint))
-
-    def _pipeline(self, original: Hook, store: Any, connection: Any, stack: Any, *rest: Any) -> Any:
-        def send(used: Any) -> Any:
-            return original(store, used, stack, *rest)
-
-        commands = [words for words, _ in stack]
-        is_pipeline = original.__name__ == "_execute_pipeline"
-        return self._begin(_Call(store, connection, commands, send, is_pipeline, is_batch=True))
+    def _pipeline(self, original: Hook, store: Any, connection: Any, *arguments: Any) -> Any:
+        call = _Call(
+            store, connection, [words for words, _ in arguments[0]], original, arguments, {}
+        )
+        call.is_batch, call.is_pipeline = True, original.__name__ == "_execute_pipeline"
+        return self._begin(call)
 
     def _begin(self, call: _Call) -> Any:
         before, after = follow(call.connection, call.commands)
@@ -219,12 +228,16 @@ class RedisInstrumentor(OrderedInstrumentor):
         else:
             result = await self._write(call, guest, effects, written, origin)
         if effects.reads_any:
-            prefixes = tuple(Place.of(one).prefix for one in self.rules if one.serves(guest.server))
-            answers = result if call.is_batch else [result]
-            for command, answer in zip(call.commands, answers, strict=False):
-                hide_markers(command, answer, prefixes)
-            if prefixes and not call.is_batch and not guest.mode.is_occupied:
-                result = await _without_markers(call, guest, result, prefixes)
+            result = await self._hide_markers(call, guest, result)
+        return result
+
+    async def _hide_markers(self, call: _Call, guest: Guest, result: Any) -> Any:
+        prefixes = tuple(Place.of(one).prefix for one in self.rules if one.serves(guest.server))
+        answers = result if call.is_batch else [result]
+        for command, answer in zip(call.commands, answers, strict=False):
+            hide_markers(command, answer, prefixes)
+        if prefixes and not call.is_batch and not guest.mode.is_occupied:
+            return await _without_markers(call, guest, result, prefixes)
         return result
 
     async def _read_at_once(self, call: _Call, session: Session, guest: Guest, rule: Rule) -> Any:
@@ -241,11 +254,13 @@ class RedisInstrumentor(OrderedInstrumentor):
         if call.is_batch or has_state or not Trailer.fits(call.connection):
             return _UNPROVEN
         place = Place.of(rule)
-        needed = [counters.counter_of(one, place.prefix) for one in markers]
-        looks = [guest.addressed(("GET", key), place.database) for key, _ in needed]
+        needed, looks = [], []
+        for branch_id in markers:
+            needed.append(counters.counter_of(branch_id, place.prefix))
+            looks.append(guest.addressed(("GET", needed[-1][0]), place.database))
         look = Forerunner(call.connection, guest, looks, is_async=call.is_async)
         try:
-            result = await resolved(call.send(look))
+            result = await call.send(look) if call.is_async else call.send(look)
         except Exception as error:
             if look.answers is None or counters.reach(needed, look.answers):
                 raise
@@ -284,33 +299,15 @@ class RedisInstrumentor(OrderedInstrumentor):
         """
         peer = self._peer(guest)
         role = peer.role
-
-        def begin() -> _Marking:
-            history = History.of(peer.witness.identity)
-            counter = history.take(now_ms := history.clock.now_ms())
-            ulid = counter.advance(now_ms)
-            write = self.begin_write(
-                written,
-                guest.address,
-                origin=origin,
-                is_async=call.is_async,
-                witness=peer.witness,
-                ulid=lambda: ulid,
-                locator=COUNTED_LOCATOR + origin.encode(),
-            )
-            if effects.flushes:
-                history.forget_notes()
-            announces = not self.reader.is_standalone
-            return _Marking(call, guest, write, role, counter, (announces, effects.flushes))
-
         is_plain = effects.is_plain and not (role.is_replica or guest.mode.is_occupied)
         marking = None
         if is_plain and Trailer.fits(call.connection):
-            marking = begin()
+            marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
         result: Any = None
         error: BaseException | None = None
         try:
-            result = await resolved(call.send(marking.trailer if marking else call.connection))
+            result = call.send(marking.trailer if marking else call.connection)
+            result = await result if call.is_async else result
         except BaseException as caught:
             error = caught
             raise
@@ -325,7 +322,7 @@ class RedisInstrumentor(OrderedInstrumentor):
                     role = await self._role(guest, 0.0)
                     origin = await self._prepare_write(guest, written, effects, role)
                 if not role.is_replica:
-                    marking = begin()
+                    marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
                     await marking.end_afterwards(error)
         if guest.loss and getattr(call.store, "watching", False):
             raise guest.loss
@@ -334,6 +331,32 @@ class RedisInstrumentor(OrderedInstrumentor):
             if call.checkpoint is not None:
                 call.checkpoint += written
         return result
+
+    def _begin_marking(
+        self,
+        call: _Call,
+        guest: Guest,
+        peer: _Peer,
+        role: Role,
+        effects: Effects,
+        written: list[Rule],
+        origin: str,
+    ) -> _Marking:
+        history = History.of(peer.witness.identity)
+        counter = history.take(now_ms := history.clock.now_ms())
+        write = self.begin_write(
+            written,
+            guest.address,
+            origin=origin,
+            is_async=call.is_async,
+            witness=peer.witness,
+            ulid=partial(str, counter.advance(now_ms)),
+            locator=COUNTED_LOCATOR + origin.encode(),
+        )
+        if effects.flushes:
+            history.forget_notes()
+        announces = not self.reader.is_standalone
+        return _Marking(call, guest, write, role, counter, (announces, effects.flushes))
 
     def _rules_for(self, server: str, effects: Effects) -> tuple[list[Rule], list[Rule]]:
         """Returns the rules for the keys that a call reads, and those for what it may write."""
@@ -345,8 +368,11 @@ class RedisInstrumentor(OrderedInstrumentor):
             written = self.select(server)
         elif effects.has_script:
             # A server that has only locks or queues may have no monitor that closes a branch.
-            written = [one for one in self.select(server) if (one.service, server) in self._homes]
+            written = self._at_home(server)
         return read, written
+
+    def _at_home(self, server: str) -> list[Rule]:
+        return [one for one in self.select(server) if (one.service, server) in self._homes]
 
     async def _rules_for_any_key(
         self, guest: Guest, effects: Effects, named: list[Rule]
@@ -429,12 +455,11 @@ class _Marking:
         self.write = write
         self._counter, self._guest, self._pool = counter, guest, call.store.connection_pool
         self._announces, flushes = extras
-        self._restored = write.replaces if flushes else []
+        self._restored = write.replaces if flushes else ()
         """The markers that a flush deletes, although monitors may still look for them."""
         self._identity = _identity(role, guest)
         """Empty: a marker on another connection may reach another history."""
         self._history = History.of(write.witness.identity if write.witness else "")
-        self._places = [Place.of(rule) for rule, _ in write.markers]
         self._proofs: list[bool] = []
         """For each command that was sent last, whether its marker depends on it."""
         self.trailer = Trailer(call.connection, self._commands(guest))
@@ -469,7 +494,8 @@ class _Marking:
                 raise
         else:
             self.write.committed()
-            self._counter.listed_in.update(self._places)
+            for rule, _ in self.write.markers:
+                self._counter.listed_in.add(Place.of(rule))
             if self._identity or not self._guest.mode.is_occupied:
                 self._history.give_back(self._counter)
 
@@ -498,7 +524,8 @@ class _Marking:
     def _commands(self, guest: Guest) -> list[Command]:
         commands: list[Command] = []
         self._proofs = []
-        for (rule, branch_id), place in zip(self.write.markers, self._places, strict=True):
+        for rule, branch_id in self.write.markers:
+            place = Place.of(rule)
             if guest is self._guest or self._identity:
                 own = self._counter.commands(branch_id, place)
             else:

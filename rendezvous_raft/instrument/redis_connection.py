@@ -8,7 +8,7 @@ from __future__ import annotations
 from asyncio import StreamWriter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -145,14 +145,25 @@ class Guest:
         await resolved(self._connection.disconnect())
 
 
-class Trailer:
+class _StandIn:
+    """Passes on to a connection whatever it does not define."""
+
+    _connection: Any
+    # A property is faster than `__getattr__`, and redis-py uses these two for each answer.
+    read_response = property(attrgetter("_connection.read_response"))
+    _resp2_fallback = property(attrgetter("_connection._resp2_fallback"))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+
+class Trailer(_StandIn):
     """Stands in for a connection, and sends our commands right after those of the application."""
 
     def __init__(self, connection: Any, commands: Sequence[Command]) -> None:
         self._connection = connection
         self._packed = _pack(commands)
         self.is_sent = False
-        self.read_response = connection.read_response
 
     @staticmethod
     def fits(connection: Any) -> bool:
@@ -171,11 +182,8 @@ class Trailer:
         self.is_sent = True
         return _send(self._connection, [*first, bytes(last) + self._packed], **options)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._connection, name)
 
-
-class Forerunner:
+class Forerunner(_StandIn):
     """Stands in for a connection, and sends our commands right before one of the application.
 
     It needs a connection that `Trailer.fits`.
@@ -188,7 +196,6 @@ class Forerunner:
         self._is_async = is_async
         self.answers: list[Any] | None = None
         """See `Guest.receive`. None: they have not arrived."""
-        self.read_response = connection.read_response
 
     def send_command(self, *words: Any, **options: Any) -> Any:
         """See `redis.Connection`. It also receives our answers."""
@@ -201,22 +208,15 @@ class Forerunner:
         await resolved(_send(self._connection, pieces, check_health=check_health))
         self.answers = await self._guest.receive(len(self._commands))
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._connection, name)
-
 
 def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
-    packed = b""
+    packed = ""
     for command in commands:
-        packed += b"*%d\r\n%b" % (len(command), b"".join(map(_pack_word, command)))
-    return packed
-
-
-@lru_cache(maxsize=1_024, typed=True)
-def _pack_word(word: object) -> bytes:
-    encoded = str(word).encode()
-    return b"$%d\r\n%b\r\n" % (len(encoded), encoded)
+        packed += f"*{len(command)}\r\n"
+        for word in map(str, command):
+            packed += f"${len(word) if word.isascii() else len(word.encode())}\r\n{word}\r\n"
+    return packed.encode()
 
 
 def _send(connection: Any, pieces: list[bytes], **options: Any) -> Any:

@@ -49,8 +49,10 @@ def as_digits(number: int, length: int = TIME_LENGTH) -> str:
         >>> as_digits(33, 3)
         '011'
     """
-    pairs = [_PAIRS[number >> bits & 1023] for bits in range((length - 1) // 2 * 10, -1, -10)]
-    return "".join(pairs)[length % 2 :]
+    digits = ""
+    for bits in range((length - 1) // 2 * 10, -1, -10):
+        digits += _PAIRS[number >> bits & 1023]
+    return digits[length % 2 :]
 
 
 def split(branch_id: str) -> tuple[str, str]:

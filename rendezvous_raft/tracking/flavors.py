@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
 from inspect import isawaitable
+from types import CoroutineType
 from typing import Any, TypeVar, cast
 
 ResultT = TypeVar("ResultT")
@@ -15,7 +16,10 @@ ResultT = TypeVar("ResultT")
 
 async def resolved(result: Awaitable[ResultT] | ResultT) -> ResultT:
     """Returns the result of a call, which is awaited if necessary."""
-    return cast("ResultT", await result if isawaitable(result) else result)
+    if isinstance(result, CoroutineType) or isawaitable(result):
+        awaited: ResultT = await result
+        return awaited
+    return result
 
 
 def run_now(steps: Coroutine[Any, Any, ResultT]) -> ResultT:

@@ -18,7 +18,7 @@ import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
-from functools import cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
@@ -329,6 +329,12 @@ _EVERYWHERE = "*"
 _NOWHERE = ""
 
 
+@lru_cache(maxsize=256)
+def _shared(outcome: tuple[str, bool]) -> tuple[str, bool]:
+    """Returns an equal tuple. One for each write would make the garbage collector run more."""
+    return outcome
+
+
 class Ledger:
     """The recent writes of this process. Each step is one operation on a dictionary."""
 
@@ -343,7 +349,7 @@ class Ledger:
 
     def end(self, branch_id: str, identity: str, *, is_marked: bool) -> None:
         """Notes which server has the write of a branch."""
-        self._ended[branch_id] = identity, is_marked
+        self._ended[branch_id] = _shared((identity, is_marked))
         self._open.pop(branch_id, None)
         if len(self._ended) > ENDED_MAX:
             self._ended.popitem(last=False)
