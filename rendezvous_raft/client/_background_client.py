@@ -13,11 +13,10 @@ from rendezvous_raft.client import background
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._calls import AnswerT, Call, ResultT
 from rendezvous_raft.client._connections import Connections
-from rendezvous_raft.client._green import has_green_threads
 from rendezvous_raft.client._pipeline import Item
 from rendezvous_raft.client._policy import Attempt
 from rendezvous_raft.client._sync_client import Client
-from rendezvous_raft.client._transport import AsyncTransport, Transport
+from rendezvous_raft.client._transport import AsyncTransport, Transport, has_green_threads
 from rendezvous_raft.client.background import current_task, suspend
 
 

@@ -34,10 +34,9 @@ GEVENT_THREADS = 64
 ResultT = TypeVar("ResultT")
 
 
-def has_green_threads() -> bool:
+def is_patched() -> bool:
     """Returns whether gevent or eventlet has patched the process."""
-    is_loaded = "gevent" in sys.modules or "eventlet" in sys.modules
-    return is_loaded and (_are_threads_patched() or _library_of(time.sleep) in LIBRARIES)
+    return _are_threads_patched() or _library_of(time.sleep) in LIBRARIES
 
 
 def prepare_grpc() -> None:

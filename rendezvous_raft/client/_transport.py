@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import sys
 import threading
 import time
 import weakref
 from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import contextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, cast
 
 import grpc
@@ -35,7 +36,6 @@ from rendezvous_raft.client._connections import (
 )
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
 from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
-from rendezvous_raft.client._green import has_green_threads, prepare_grpc, sleep_unless, wait_for
 from rendezvous_raft.client._pipeline import Item, Pipeline
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind, Routes
 from rendezvous_raft.errors import (
@@ -333,7 +333,7 @@ class SyncTransport(Transport):
         with self._alone(call, attempt) as (stub, timeout_s):
             sent: object
             if has_green_threads():
-                response = wait_for(sent := stub.future(call.request, timeout=timeout_s))
+                response = _green().wait_for(sent := stub.future(call.request, timeout=timeout_s))
             else:
                 response, sent = stub.with_call(call.request, timeout=timeout_s)
         self._note_shards(call, attempt, sent)
@@ -359,7 +359,7 @@ class SyncTransport(Transport):
         """Waits before the next attempt of a call. Closing the client ends the wait."""
         connections = self._here()
         if connections.is_green:
-            sleep_unless(connections.closed, seconds)
+            _green().sleep_unless(connections.closed, seconds)
         else:
             connections.closed.wait(seconds)
 
@@ -374,7 +374,7 @@ class SyncTransport(Transport):
 
 def _open_channel(credentials: grpc.ChannelCredentials | None, endpoint: str) -> grpc.Channel:
     if has_green_threads():
-        prepare_grpc()
+        _green().prepare_grpc()
     if credentials is None:
         return grpc.insecure_channel(endpoint, CHANNEL_OPTIONS)
     return grpc.secure_channel(endpoint, credentials, CHANNEL_OPTIONS)
@@ -393,3 +393,15 @@ def _error_from_call(
 
 def _error_from_stream(error: grpc.RpcError, endpoint: str) -> RendezvousError:
     return error_from_stream(cast("FailedCall", error), endpoint, STREAM_S_MAX)
+
+
+def has_green_threads() -> bool:
+    """Returns whether gevent or eventlet has patched the process."""
+    return ("gevent" in sys.modules or "eventlet" in sys.modules) and _green().is_patched()
+
+
+@cache
+def _green() -> Any:
+    from rendezvous_raft.client import _green  # noqa: PLC0415 - most processes never need it
+
+    return _green

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
-from rendezvous_raft.context.late import report_late_write
 from rendezvous_raft.context.lineage import ANY_SERVICE, UNREPORTED, Lineage, Marker
 from rendezvous_raft.context.value import (
     FIRST_REVISION,
@@ -50,6 +49,8 @@ class EarlierRequests:
     """How long all its reads wait for them, and then proceed. None: each follows its rule."""
     awaited: set[tuple[Session, str, str]] = dataclasses.field(default_factory=set)
     """The waits that have failed and are not repeated, by request, service and server."""
+    is_cut: bool = False
+    """Whether a cookie had no room for another recent request."""
 
 
 class _Progress:
@@ -285,7 +286,7 @@ class Session:
         """
         progress = self._progress
         if progress.has_ended:
-            report_late_write(self.request_id)
+            _report_late_write(self.request_id)
         with progress.lock:
             progress.markers[branch_id] = origin
             progress.changes += 1
@@ -452,7 +453,7 @@ class Session:
     def begin_write(self, branch_id: str) -> None:
         """Does the same for a write that must not fail. Past the limit, it notes `UNCONFIRMED`."""
         if self._progress.has_ended:
-            report_late_write(self.request_id)
+            _report_late_write(self.request_id)
         with self._progress.lock:
             try:
                 self.begin([branch_id])
@@ -581,6 +582,12 @@ class Session:
             progress.min_revision = min(revision, REVISION_MAX)
         progress.others_revision = max(progress.others_revision, min(revision, REVISION_MAX))
         return True
+
+
+def _report_late_write(request_id: str) -> None:
+    from rendezvous_raft.context import late  # noqa: PLC0415 - rarely needed
+
+    late.report_late_write(request_id)
 
 
 def is_placeholder(branch_id: str) -> bool:

@@ -9,7 +9,6 @@ from itertools import filterfalse
 from operator import methodcaller
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.context import baggage as w3c
 from rendezvous_raft.context.lineage import ANY_SERVICE, Lineage
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded
 from rendezvous_raft.limits import (
@@ -172,6 +171,8 @@ class RendezvousContext(_Snapshot):
         text = self.encode()
         headers = {CONTEXT_HEADER: text}
         if baggage is not None:
+            from rendezvous_raft.context import baggage as w3c  # noqa: PLC0415 - rarely needed
+
             joined = w3c.merged(baggage, [text])
             if w3c.find(joined) or w3c.find(baggage):  # an older context must not stay
                 headers[w3c.HEADER] = joined
@@ -199,7 +200,9 @@ class RendezvousContext(_Snapshot):
             lower_name = _text(name).lower()
             if lower_name in {CONTEXT_HEADER, CONTEXT_HEADER_JMS}:
                 texts.append(value)
-            elif lower_name == w3c.HEADER:
+            elif lower_name == "baggage":
+                from rendezvous_raft.context import baggage as w3c  # noqa: PLC0415 - rarely needed
+
                 member = w3c.find(_text(value)) or member
         if len(texts) < 2:
             return cls.decode(texts[0] if texts else member, on_dropped=on_dropped)

@@ -6,7 +6,8 @@ that says so, and its reads follow the policy of their rule.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+import re
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -70,11 +71,11 @@ class Arrivals:
     proceeds: bool = False
     holds: tuple[HeldPaths, ...] = ()
 
-    def hold_of(self, path: str, session: Session) -> Hold | None:
-        """See `Admission.hold_of`."""
-        for paths in self.holds:
-            if paths.matches(path):
-                return Hold(session, paths.timeout_s, is_response=True)
+    def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
+        """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""
+        for held in self.holds:
+            if any(held.matches(re.sub("/+", "/", f"/{path}")) for path in paths):
+                return Hold(session, held.timeout_s, is_response=True)
         return None
 
     def of_call(self, *, is_damaged: bool) -> Session | None:

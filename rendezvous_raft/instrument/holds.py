@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.checks import check_timeout
+from rendezvous_raft.client.checks import check_seconds, check_timeout
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument import cluster
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 5.0
 NEEDS_CLUSTER = cluster.NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
+NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
 
 
@@ -42,19 +43,22 @@ def hold(timeout: float = TIMEOUT_S) -> bool:
         timeout: How many seconds all holds of the request wait together.
 
     Returns:
-        False if the writes may not be visible: the time is over, no node answers, or a transaction
-        of the request is still open. That is counted.
+        False if the writes may not be visible: the time is over, no node answers, a transaction of
+        the request is still open, or there is no current request. That is counted.
     """
-    session = current_session()
-    timeout_s = check_timeout("timeout", timeout)
-    return session is None or Hold(session, timeout_s).wait()
+    return _of_request(timeout).wait()
 
 
 async def hold_async(timeout: float = TIMEOUT_S) -> bool:  # noqa: ASYNC109 - it does not raise
     """Does the same as `hold`, without blocking the event loop."""
-    session = current_session()
-    timeout_s = check_timeout("timeout", timeout)
-    return session is None or await Hold(session, timeout_s).wait_async()
+    return await _of_request(timeout).wait_async()
+
+
+def _of_request(timeout: float) -> Hold:
+    given: object = timeout
+    if not isinstance(given, int | float):
+        raise InvalidArgument.for_field("timeout", "must be a number of seconds")
+    return Hold(current_session(), check_seconds("timeout", max(timeout, 0)))
 
 
 def check_fields(is_on: object, field: str, patterns: object, timeout: float) -> None:
@@ -93,9 +97,11 @@ class Hold:
             writes so far, and may keep a transaction open until it gets the response.
     """
 
-    def __init__(self, session: Session, timeout_s: float, *, is_response: bool = False) -> None:
+    def __init__(
+        self, session: Session | None, timeout_s: float, *, is_response: bool = False
+    ) -> None:
         self._session, self._timeout_s, self._is_response = session, timeout_s, is_response
-        self._inherited = frozenset(session.markers if is_response else ())
+        self._inherited = frozenset(session.markers if session and is_response else ())
         self._changes = -1
         self._is_visible = True
 
@@ -108,15 +114,19 @@ class Hold:
         return await self._wait(is_async=True)
 
     async def _wait(self, *, is_async: bool) -> bool:
-        session = self._session
-        is_idle = not session.has_writes if self._is_response else session.is_blank
+        if (session := self._session) is None:
+            is_first = evidence.Reason.HOLD not in evidence.reads_without_evidence()
+            evidence.count(evidence.Reason.HOLD, NO_REQUEST if is_first else "")
+            return False
+        is_blank = session.is_blank and session.earlier is None
+        is_idle = not session.has_writes if self._is_response else is_blank
         if is_idle or session.changes == self._changes or observations.is_on():
             return self._is_visible
         self._changes, memory = session.changes, memory_of(session)
         budget, began_s = memory.other_budgets.setdefault("", Budget()), time.monotonic()
         try:
-            left_s = self._timeout_s - budget.spent_s(began_s)
-            problem = await self._find_problem(left_s, is_async=is_async)
+            deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
+            problem = await self._find_problem(session, deadline_s, is_async=is_async)
         except RendezvousError as error:
             problem = str(error)
         finally:
@@ -128,11 +138,10 @@ class Hold:
         self._is_visible &= not problem
         return not problem
 
-    async def _find_problem(self, left_s: float, *, is_async: bool) -> str:
+    async def _find_problem(self, session: Session, deadline_s: float, *, is_async: bool) -> str:
         """Waits. Returns why some writes may not be visible, or an empty text."""
         if cluster.is_standalone():
             return f"hold() {NEEDS_CLUSTER}"
-        session = self._session
         named = {*session.markers, *session.unacknowledged} - self._inherited
         uncommitted = {one for one in named if ledger.is_open(one, session)}
 
@@ -144,5 +153,11 @@ class Hold:
             return branch.monitored and is_own and ledger.is_needed(branch.branch_id, session)
 
         closes = cluster.closes(is_async=is_async)
-        await closes.wait(session, named - uncommitted, selects, left_s)
+        if not session.is_blank:
+            await closes.wait(session, named - uncommitted, selects, deadline_s - time.monotonic())
+        # A page that follows a redirect may announce what the request before it has written.
+        for one in session.earlier.sessions if session.earlier and not self._is_response else ():
+            if one.request_id != session.request_id:
+                named = {*one.markers, *one.unacknowledged}
+                await closes.wait(one, named, selects, deadline_s - time.monotonic())
         return UNCOMMITTED if uncommitted else ""

@@ -89,6 +89,8 @@ class Propagation:
         if self.baggage and not self.hosts:
             raise InvalidArgument.for_field("baggage", "needs hosts, to whose calls it applies")
         holds.check_fields(self.hold, "hold_hosts", self.hold_hosts, self.hold_timeout)
+        if any(re.search(r"[/@]|^[^:]*:[^:]*$", host) for host in self.hold_hosts or ()):
+            raise InvalidArgument.for_field("hold_hosts", "must have no scheme, port or path")
         if self.hold and HTTP_CLIENTS.isdisjoint(self.clients):
             raise InvalidArgument.for_field("hold", "needs requests or httpx in clients")
         need_hosts = {"grpcio"} if self.hold else {"grpcio", *HTTP_CLIENTS}

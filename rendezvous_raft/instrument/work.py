@@ -23,12 +23,18 @@ from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.context.session import is_placeholder
-from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument, RendezvousError
+from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    RendezvousError,
+    VisibilityUnknown,
+)
 from rendezvous_raft.instrument import cluster
 from rendezvous_raft.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.reads import RECENT_S, Budget, memory_of
 
 if TYPE_CHECKING:
@@ -198,34 +204,60 @@ class Work:
     @asynccontextmanager
     async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
         session = current_session()
-        if session is None or observations.is_on():
-            yield True
-        else:
-            yield await self._wait(session, is_async=is_async)
+        if session is not None and observations.is_on():
+            self._observe(session, observations.place_in_application())
+            session = None
+        yield session is None or await self._wait(session, is_async=is_async)
+
+    def _observe(self, session: Session, place: str) -> None:
+        from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
+
+        def look() -> None:
+            problem = run_now(self._first_problem(session, 0.0, is_async=False))
+            if problem is None:
+                observations.note(Finding.FRESH, self.name)
+            else:
+                finding = Finding.STALE if _is_late(problem[0]) else Finding.UNKNOWN
+                observations.note(finding, self.name, place, str(problem[0]))
+
+        if session.earlier is not None or not session.is_blank:
+            background.run_in_thread(cluster.closes(is_async=False).client, look)
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
-        earlier, memory = session.earlier, memory_of(session)
+        memory = memory_of(session)
         budget, began_s = memory.other_budgets.setdefault(self.name, Budget()), time.monotonic()
         deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
         try:
-            for one in (session, *(earlier.sessions if earlier else ())):
-                is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
-                error = await self._wait_for(
-                    one, deadline_s, is_cookie=is_cookie, is_async=is_async
-                )
-                if error is not None:
-                    error.add_note(LATE)
-                    reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
-                    if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
-                        raise error
-                    warning = "" if memory.has_warned else f"{self.name}: {error}. {LATE}"
-                    evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
-                    memory.has_warned = True
-                    return False
+            problem = await self._first_problem(session, deadline_s, is_async=is_async)
         finally:
             budget.charge(began_s, time.monotonic())
             session.note_change()  # reads must ask for the writes of the workers
-        return True
+        if problem is None:
+            return True
+        error, is_cookie = problem
+        advice = LATE if _is_late(error) else f"The work is {self.name!r}"
+        if not (is_cookie or session.proceeds or self._on_timeout == "proceed"):
+            error.add_note(advice)
+            raise error
+        reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
+        warning = "" if memory.has_warned else f"{error}. {advice}"
+        evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
+        memory.has_warned = True
+        return False
+
+    async def _first_problem(
+        self, session: Session, deadline_s: float, *, is_async: bool
+    ) -> tuple[RendezvousError, bool] | None:
+        """Returns why a job may not have ended, and whether it is one from a cookie."""
+        earlier = session.earlier
+        for one in (session, *(earlier.sessions if earlier else ())):
+            is_cookie = one is not session and bool(earlier and earlier.patience_s is not None)
+            error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
+            if error is not None:
+                return error, is_cookie
+        if earlier is not None and earlier.is_cut:
+            return VisibilityUnknown("the cookie had no room for all recent requests"), True
+        return None
 
     async def _wait_for(
         self,
@@ -258,10 +290,17 @@ class Work:
             await closes.wait(request, young, selects, deadline_s - time.monotonic())
         except RendezvousError as error:
             return error
-        return DeadlineExceeded(f"the branch {abandoned[0]} is still open") if abandoned else None
+        if not abandoned:
+            return None
+        details = {"evidence": evidence.Reason.TIMEOUT.value}
+        return DeadlineExceeded(f"the branch {abandoned[0]} is still open", details=details)
 
     def _is_own(self, branch_id: str) -> bool:
         return horizon.split(branch_id)[0] == f"{self.name}-"
+
+
+def _is_late(error: RendezvousError) -> bool:
+    return evidence.reason_of(error) is evidence.Reason.TIMEOUT
 
 
 def _jobs_in(session: Session) -> list[str]:

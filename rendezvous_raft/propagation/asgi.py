@@ -63,6 +63,7 @@ class ContextMiddleware:
         if scope["type"] not in {"http", "websocket"} or IN_REQUEST in scope:
             await self._app(scope, receive, send)
             return
+        path = scope.get("path", "")
         call = IncomingCall(
             scope["headers"],
             on_dropped=self._on_dropped,
@@ -70,7 +71,7 @@ class ContextMiddleware:
             admission=self._admission,
             cookies=_joined(scope, b"cookie", b";"),
             tokens=_joined(scope, TOKEN_HEADER.encode(), b","),
-            path=scope.get("path", ""),
+            paths=(path, path.removeprefix(scope.get("root_path", ""))),
         )
 
         if call.session is not None:

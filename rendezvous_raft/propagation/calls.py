@@ -27,17 +27,11 @@ from rendezvous_raft.context import (
     current_session,
 )
 from rendezvous_raft.context.session import hurry_hooks
-from rendezvous_raft.propagation.caching import Sharing, sharing_of
-from rendezvous_raft.propagation.cookie import (
-    TOKEN_HEADER,
-    TWICE_BYTES_MAX,
-    BrowserCookie,
-    token_of,
-    with_tokens,
-)
 
 if TYPE_CHECKING:
     from prometheus_client import Counter
+
+    from rendezvous_raft.propagation.cookie import BrowserCookie
 
 Headers = Mapping[str, object] | Iterable[tuple[str | bytes, object]]
 RequestStarter = Callable[[], AbstractContextManager[object]]
@@ -78,7 +72,7 @@ class Admission(Protocol):
     def of_call(self, *, is_damaged: bool) -> Session | None:
         """Returns the request of such a call."""
 
-    def hold_of(self, path: str, session: Session) -> Hold | None:
+    def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
         """Returns the hold for the response to a call that has just arrived, if it gets one."""
 
 
@@ -259,14 +253,6 @@ def _read(headers: Headers, on_dropped: DropHook | None) -> tuple[RendezvousCont
     return context, bool(faults)
 
 
-def _with_tokens(cookie: BrowserCookie, cookies: str, tokens: str) -> str:
-    values = [value for one in tokens.split(",") if (value := one.strip())]
-    signed = list(filter(cookie.is_signed, values))
-    if len(signed) < len(values):
-        report_drop("cookie", "a token is damaged, or was signed with another secret")
-    return with_tokens(cookies, signed)
-
-
 class IncomingCall:
     """A call that a server has received.
 
@@ -277,7 +263,7 @@ class IncomingCall:
         admission: Decides that instead.
         cookies: The `Cookie` header of an HTTP request.
         tokens: Its `rendezvous-token` headers, separated by commas.
-        path: Its path, or the name of a method of gRPC.
+        paths: Its path with and without the prefix of the application, or a method of gRPC.
     """
 
     def __init__(
@@ -289,7 +275,7 @@ class IncomingCall:
         admission: Admission | None = None,
         cookies: str = "",
         tokens: str = "",
-        path: str = "",
+        paths: Iterable[str] = (),
     ) -> None:
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped)
@@ -310,10 +296,10 @@ class IncomingCall:
                 self.session.note_loss()
         if admission is not None and self.session is not None:
             self.session.proceeds = admission.proceeds
-            self.hold = admission.hold_of(path, self.session)
+            self.hold = admission.hold_of(paths, self.session)
         if (cookies or tokens) and self._cookie is not None and self.session is not None:
             if tokens:
-                self._cookies = _with_tokens(self._cookie, cookies, tokens)
+                self._cookies = self._cookie.with_tokens(cookies, tokens)
             self._cookie.receive(self._cookies, self.session)
 
     def http_headers(
@@ -329,22 +315,12 @@ class IncomingCall:
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return self.response_headers()
-        sharing = sharing_of(method, own)
-        if sharing is Sharing.WANTED:  # Most caches would not store a page that sets a cookie.
-            report_drop("cookie", "the response is for shared caches")
-            return {}
         is_finished = session.is_private  # first, because taking the context ends that
         context = _fitting(session, session.context)
         cookie = self._cookie.extend(
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
-        headers = {"set-cookie": cookie, TOKEN_HEADER: token_of(cookie)}
-        if len(headers[TOKEN_HEADER]) > TWICE_BYTES_MAX:
-            del headers["set-cookie" if self._has_token else TOKEN_HEADER]
-            report_drop("cookie", "too long for both a cookie and a token")
-        if sharing is Sharing.POSSIBLE:
-            headers["cache-control"] = "private"
-        return headers
+        return self._cookie.headers(cookie, method, own, has_token=self._has_token)
 
     def response_headers(self) -> dict[str, str]:
         """Returns the header for the response if there is something that the caller does not know.

@@ -5,7 +5,8 @@ cookie lists the contexts of the latest requests that wrote, each with the time 
 
     base64url("1766664000 1;r=…;v=7" + newline + …) + "." + HMAC-SHA256 of that text
 
-A line that ends with `;s=1` has all writes of its request, so no node is asked for others.
+A line that ends with `;s=1` has all writes of its request, so no node is asked for others. The
+line `<time> cut` says that a recent request with writes had to make room.
 
 The signature keeps strangers from making a server wait for writes that do not exist. For callers
 that keep no cookies, the header `rendezvous-token` has the same value.
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -23,6 +24,8 @@ from time import time
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.propagation.caching import Sharing, sharing_of
+from rendezvous_raft.propagation.calls import report_drop
 
 NAME = "rendezvous"
 TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name
@@ -33,6 +36,9 @@ REQUESTS_MAX = 8
 TEXT_BYTES_MAX = 2_100
 """Room for the longest context. Encoded, it stays well below the 4,096 bytes that browsers keep."""
 FINISHED = ";s=1"
+CUT = "cut"
+CUT_S = 60
+"""For how long after a request the cookie says that it has dropped that request."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,9 +51,14 @@ class BrowserCookie:
     max_age_s: float
     """How long the cookie names a request."""
 
-    def is_signed(self, value: str) -> bool:
-        """Returns whether a server of this site has made the value of a cookie or a token."""
-        return bool(_verified(self.secret, value))
+    def with_tokens(self, header: str, tokens: str) -> str:
+        """Returns a `Cookie` header that also has the valid values of a token header."""
+        for token in filter(None, map(str.strip, tokens.split(","))):
+            if _verified(self.secret, token).lines:
+                header += f";{NAME}={token}"
+            else:
+                report_drop("cookie", "a token is damaged, or was signed with another secret")
+        return header
 
     def receive(self, header: str, session: Session) -> None:
         """Makes the reads of a new request wait for the requests that a `Cookie` header names."""
@@ -58,6 +69,9 @@ class BrowserCookie:
             ],
             patience_s=self.timeout_s,
         )
+        if session.earlier is not None and self._cut_until_s(header) > time():
+            session.earlier.is_cut = True
+            report_drop("cookie", "no room for all recent requests")
 
     def extend(
         self, header: str, context: RendezvousContext, *, is_secure: bool, is_finished: bool = False
@@ -75,15 +89,44 @@ class BrowserCookie:
             replaced = lineage.replaced
             context = replace(context, lineage=Lineage(lineage.markers, lineage.unnamed))
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
-        older = filter(None, (line.without(replaced) for line in self._lines(header)))
-        lines = [newest, *older][:REQUESTS_MAX]
-        while len(text := "\n".join(lines)) > TEXT_BYTES_MAX:
-            lines.pop()
+        older = list(filter(None, (line.without(replaced) for line in self._lines(header))))
+        lines, cut_until_s = [newest, *older], self._cut_until_s(header)
+        while len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX:
+            expires_s, _, dropped = lines.pop().partition(" ")
+            if not dropped.endswith(";m="):  # or later markers have replaced all that it names
+                began_s = int(expires_s) - ceil(self.max_age_s)
+                cut_until_s = max(cut_until_s, began_s + CUT_S)
+        text = "\n".join([*lines, f"{cut_until_s} {CUT}"] if cut_until_s > time() else lines)
         payload = urlsafe_b64encode(text.encode()).decode().rstrip("=")
         return (
             f"{NAME}={payload}.{_signature(self.secret, payload)}; Max-Age={ceil(self.max_age_s)};"
             f" Path=/; HttpOnly; SameSite=Lax{'; Secure' if is_secure else ''}"
         )
+
+    @staticmethod
+    def headers(
+        set_cookie: str, method: str, own: Iterable[tuple[str, str]], *, has_token: bool
+    ) -> dict[str, str]:
+        """Returns the headers that carry the result of `extend`, out of reach of shared caches.
+
+        Args:
+            set_cookie: That result.
+            method: The method of the request.
+            own: The headers that the application has given the response.
+            has_token: Whether the request came with a token.
+        """
+        sharing = sharing_of(method, own)
+        if sharing is Sharing.WANTED:  # Most caches would not store a page that sets a cookie.
+            report_drop("cookie", "the response is for shared caches")
+            return {}
+        token = set_cookie[len(NAME) + 1 : set_cookie.index(";")]
+        headers = {"set-cookie": set_cookie, TOKEN_HEADER: token}
+        if len(token) > TWICE_BYTES_MAX:
+            del headers["set-cookie" if has_token else TOKEN_HEADER]
+            report_drop("cookie", "too long for both a cookie and a token")
+        if sharing is Sharing.POSSIBLE:
+            headers["cache-control"] = "private"
+        return headers
 
     def _lines(self, header: str) -> list[_Line]:
         """Returns the entries of all our cookies that have not expired, the newest first.
@@ -91,24 +134,21 @@ class BrowserCookie:
         A damaged or foreign cookie has none.
         """
         lines: dict[str, _Line] = {}
+        for value in self._values(header):
+            now_s = time()
+            for line in value.lines:
+                if line.expires_s > now_s:
+                    lines.setdefault(line.context.request_id, line)
+        return sorted(lines.values(), key=lambda line: -line.expires_s)
+
+    def _cut_until_s(self, header: str) -> int:
+        return max((value.cut_until_s for value in self._values(header)), default=0)
+
+    def _values(self, header: str) -> Iterator[_Value]:
         for cookie in header.split(";") if NAME in header else ():
             name, _, value = cookie.strip().partition("=")
             if name == NAME:
-                now_s = time()
-                for line in _verified(self.secret, value):
-                    if line.expires_s > now_s:
-                        lines.setdefault(line.context.request_id, line)
-        return sorted(lines.values(), key=lambda line: -line.expires_s)
-
-
-def with_tokens(header: str, tokens: Iterable[str]) -> str:
-    """Returns a `Cookie` header that also has these tokens as cookies."""
-    return ";".join([header, *(f"{NAME}={token}" for token in tokens)])
-
-
-def token_of(set_cookie: str) -> str:
-    """Returns the value in the result of `BrowserCookie.extend`."""
-    return set_cookie[len(NAME) + 1 : set_cookie.index(";")]
+                yield _verified(self.secret, value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,17 +178,27 @@ class _Line:
         return f"{self.expires_s} {context.encode()}{FINISHED * self.is_finished}"
 
 
+@dataclass(frozen=True, slots=True)
+class _Value:
+    """The contents of a cookie."""
+
+    lines: tuple[_Line, ...] = ()
+    cut_until_s: int = 0
+
+
 @lru_cache(maxsize=256)  # a browser sends the same cookie with each request
-def _verified(secret: str, value: str) -> tuple[_Line, ...]:
+def _verified(secret: str, value: str) -> _Value:
     payload, _, signature = value.partition(".")
     if not (value.isascii() and hmac.compare_digest(signature, _signature(secret, payload))):
-        return ()
-    lines = []
+        return _Value()
+    lines, cut_until_s = [], 0
     for line in urlsafe_b64decode(payload + "==").decode().splitlines():
         expires_s, _, text = line.partition(" ")
-        if context := RendezvousContext.decode(text.removesuffix(FINISHED)):
+        if text == CUT:
+            cut_until_s = int(expires_s)
+        elif context := RendezvousContext.decode(text.removesuffix(FINISHED)):
             lines.append(_Line(line, int(expires_s), context, text.endswith(FINISHED)))
-    return tuple(lines)
+    return _Value(tuple(lines), cut_until_s)
 
 
 def _signature(secret: str, payload: str) -> str:

@@ -87,7 +87,7 @@ class _Server:
             on_dropped=self._on_dropped,
             start_request=self._start_request,
             admission=self._admission,
-            path=details.method,
+            paths=[details.method],
         )
         return new_handler(
             _within(call, function, streams=handler.response_streaming),

@@ -64,6 +64,7 @@ class ContextMiddleware:
         """Serves one request."""
         if IN_REQUEST in environ:
             return self._app(environ, start_response)
+        path = environ.get("PATH_INFO", "")
         call = IncomingCall(
             {name: environ[key] for key, name in _HEADERS.items() if key in environ},
             on_dropped=self._on_dropped,
@@ -71,7 +72,7 @@ class ContextMiddleware:
             admission=self._admission,
             cookies=environ.get("HTTP_COOKIE", ""),
             tokens=environ.get("HTTP_RENDEZVOUS_TOKEN", ""),
-            path=environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", ""),
+            paths=(path, environ.get("SCRIPT_NAME", "") + path),
         )
 
         def start_with_context(

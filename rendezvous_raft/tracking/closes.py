@@ -27,7 +27,7 @@ from rendezvous_raft.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.needs import ANSWER_S, OUTAGE_S
-from rendezvous_raft.types import Verdict
+from rendezvous_raft.types import Status, Verdict
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
@@ -89,9 +89,7 @@ class Closes:
                 self.note_outage(error)
             raise
         if late:
-            raise DeadlineExceeded(
-                f"the branch {late} is still open", details={"evidence": Reason.TIMEOUT.value}
-            )
+            raise DeadlineExceeded(f"the branch {late}", details={"evidence": Reason.TIMEOUT.value})
 
     async def _first_open(
         self,
@@ -100,7 +98,7 @@ class Closes:
         selects: Callable[[BranchDescription], bool],
         deadline_s: float,
     ) -> str:
-        """Returns a branch that is missing or open at the deadline. Empty: there is none."""
+        """Says which branch is missing or open at the deadline. Empty: there is none."""
         began_s = time.monotonic()
         while True:
             some = required[:REQUIRED_BRANCHES_MAX]
@@ -113,7 +111,7 @@ class Closes:
                     continue
                 return ""
             if (left_s := deadline_s - time.monotonic()) <= 0:
-                return selected[0].branch_id if selected else missing[0]
+                return _still_open(selected[0]) if selected else f"{missing[0]} is not registered"
             services = {one.service for one in selected}
             is_exact = not missing and len(selected) == sum(b.service in services for b in branches)
             services.update(horizon.split(one)[0][:-1] for one in missing)
@@ -164,3 +162,8 @@ class Closes:
             if isinstance(error, RequestNotFound) and revision <= FIRST_REVISION:
                 return [], required
             raise VisibilityUnknown(f"{error}, so its branches are not known") from error
+
+
+def _still_open(branch: BranchDescription) -> str:
+    regions = [one.region for one in branch.regions if one.region and one.status is Status.OPEN]
+    return f"{branch.branch_id} is still open" + (f" in {', '.join(regions)}" if regions else "")

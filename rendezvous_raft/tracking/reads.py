@@ -428,7 +428,8 @@ class _Read:
             elif reason is None or not (self._proceeds or reason is Reason.UNWATCHED_SERVER):
                 raise error
             reasons.append(reason)
-        evidence.count(reasons[0], "" if self._memory.has_warned else str(self.problems[0][1]))
+        warning = str(self.problems[0][1]).removeprefix("nothing was read: ")
+        evidence.count(reasons[0], "" if self._memory.has_warned else warning)
         self._memory.has_warned = True
 
     async def _round(

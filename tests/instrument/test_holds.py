@@ -91,6 +91,9 @@ def test_a_response_leaves_when_all_regions_have_the_writes_of_its_path(world):
     assert site.test_client().get("/keys/1").text == "1"
     assert world.server.calls == []
     assert (site.test_client().post("/keys/1").text, world.open()) == ("1", 0)
+    for odd in ({"PATH_INFO": "//keys/1"}, {"SCRIPT_NAME": "/api"}):
+        answer = site.test_client().post("/keys/1", environ_overrides=odd)
+        assert (answer.text, world.open()) == ("1", 0)
     site.test_client().post("/other")
     assert (world.open(), world.counted()) == (1, {})
 
@@ -194,12 +197,20 @@ def test_an_answer_from_before_the_registration_is_no_evidence(world, monkeypatc
 
 
 async def test_a_task_holds_for_the_writes_of_its_sender(world):
-    assert hold() is True
+    assert (hold(), world.counted()) == (False, {"hold": 1}), "it knows of no request"
     with world.client.request():
         world.write()
         context = current_context()
     with use_context(context):
-        assert (await hold_async(30), world.open()) == (True, 0)
+        assert (await hold_async(30), world.open(), hold(-1)) == (True, 0, True)
+
+
+def test_a_page_holds_for_the_writes_in_its_cookie(world):
+    receive(cookie=True, cookie_secret="s" * 16)
+    site = flask.Flask("keys")
+    site.post("/", endpoint="revoke")(lambda: world.write() or flask.redirect("/", 303))
+    site.get("/", endpoint="announce")(lambda: [hold(30), world.open()])
+    assert site.test_client().post("/", follow_redirects=True).json == [True, 0]
 
 
 @pytest.fixture
@@ -255,6 +266,7 @@ async def test_only_a_call_to_a_foreign_host_is_held(library, fields, seen, worl
         ("[[receive]]\nhold = true\nhold_paths = ['a']", "must begin with"),
         ("[[receive]]\nhold = true\nhold_paths = []", "one or more"),
         ("[[receive]]\nhold = true\nhold_timeout = -1", "hold_timeout"),
+        ("[[propagate]]\nclients = ['httpx']\nhold = true\nhold_hosts = ['a:80']", "no scheme"),
         ("[[propagate]]\nclients = ['celery']\nhold = true", "needs requests or httpx"),
     ],
 )

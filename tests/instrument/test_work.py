@@ -22,6 +22,8 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument import Rule, Work, work
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
+from rendezvous_raft.propagation import cookie
+from rendezvous_raft.tracking import observations
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +69,10 @@ def test_a_request_waits_for_each_of_its_jobs(client, rendezvous_server):
         first, second = send(INDEX), send(INDEX)
         perform(first)
         perform(first)  # queues deliver twice
-        with pytest.raises(DeadlineExceeded, match="is still open"), HASTY.awaited():
+        with (
+            pytest.raises(DeadlineExceeded, match=r"is still open|is not registered"),
+            HASTY.awaited(),
+        ):
             pass
         rendezvous_server.when_blocked(lambda: perform(second))
         with INDEX.awaited() as is_current:
@@ -172,6 +177,25 @@ def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_s
     before = Counter(reads_without_evidence())
     assert browser.get("/hasty" if fault == "late" else "/patient").json == [False, []]
     assert set(Counter(reads_without_evidence()) - before) == {"cookie"}
+
+
+def test_a_job_that_the_cookie_had_no_room_for_is_not_taken_for_finished(site):
+    browser = site.test_client()
+    browser.post("/")
+    for _ in range(cookie.REQUESTS_MAX):
+        perform(browser.post("/").text)
+    assert browser.get("/patient").json == [False, []]
+
+
+def test_an_observer_reports_an_open_job_without_waiting(client, rendezvous_server, monkeypatch):
+    found = []
+    monkeypatch.setenv("RENDEZVOUS_OBSERVE", "1")
+    monkeypatch.setattr(observations, "note", lambda *all_of: found.append(all_of[:2]))
+    with client.request():
+        send(INDEX)
+        with Work("index", timeout=3_600).awaited() as is_current:
+            rendezvous_server.open_branches()  # waits for the background
+    assert (is_current, found) == (True, [("stale", "index")])
 
 
 def test_outside_of_a_request_the_blocks_do_nothing(client, rendezvous_server):
