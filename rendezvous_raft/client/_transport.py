@@ -20,7 +20,7 @@ import weakref
 from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 from google.protobuf.message import Message
