@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -62,14 +62,15 @@ class BrowserCookie:
 
     def receive(self, header: str, session: Session) -> None:
         """Makes the reads of a new request wait for the requests that a `Cookie` header names."""
+        lines, cut_until_s = self._read(header)
         session.follow(
             [
                 Session.finished(line.context) if line.is_finished else Session(line.context)
-                for line in self._lines(header)
+                for line in lines
             ],
             patience_s=self.timeout_s,
         )
-        if session.earlier is not None and self._cut_until_s(header) > time():
+        if session.earlier is not None and cut_until_s > time():
             session.earlier.is_cut = True
             report_drop("cookie", "no room for all recent requests")
 
@@ -89,8 +90,8 @@ class BrowserCookie:
             replaced = lineage.replaced
             context = replace(context, lineage=Lineage(lineage.markers, lineage.unnamed))
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
-        older = list(filter(None, (line.without(replaced) for line in self._lines(header))))
-        lines, cut_until_s = [newest, *older], self._cut_until_s(header)
+        older, cut_until_s = self._read(header)
+        lines = [newest, *filter(None, (line.without(replaced) for line in older))]
         while len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX:
             expires_s, _, dropped = lines.pop().partition(" ")
             if not dropped.endswith(";m="):  # or later markers have replaced all that it names
@@ -128,27 +129,22 @@ class BrowserCookie:
             headers["cache-control"] = "private"
         return headers
 
-    def _lines(self, header: str) -> list[_Line]:
-        """Returns the entries of all our cookies that have not expired, the newest first.
+    def _read(self, header: str) -> tuple[list[_Line], int]:
+        """Returns the entries of all our cookies, the newest first, and the time of their `CUT`.
 
-        A damaged or foreign cookie has none.
+        A damaged or foreign cookie has none, and expired ones do not count.
         """
         lines: dict[str, _Line] = {}
-        for value in self._values(header):
-            now_s = time()
-            for line in value.lines:
-                if line.expires_s > now_s:
-                    lines.setdefault(line.context.request_id, line)
-        return sorted(lines.values(), key=lambda line: -line.expires_s)
-
-    def _cut_until_s(self, header: str) -> int:
-        return max((value.cut_until_s for value in self._values(header)), default=0)
-
-    def _values(self, header: str) -> Iterator[_Value]:
+        cut_until_s = 0
         for cookie in header.split(";") if NAME in header else ():
-            name, _, value = cookie.strip().partition("=")
+            name, _, text = cookie.strip().partition("=")
             if name == NAME:
-                yield _verified(self.secret, value)
+                value, now_s = _verified(self.secret, text), time()
+                cut_until_s = max(cut_until_s, value.cut_until_s)
+                for line in value.lines:
+                    if line.expires_s > now_s:
+                        lines.setdefault(line.context.request_id, line)
+        return sorted(lines.values(), key=lambda line: -line.expires_s), cut_until_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -183,6 +183,16 @@ class Reader:
             markers += [branch_id for branch_id in one.markers if branch_id.startswith(prefix)]
         return markers
 
+    def has_shown_all(self, witness: Witness, session: Session, rule: Rule) -> bool:
+        """Returns whether earlier requests have found all that a read needs on its connection."""
+        changes = session.changes
+        if witness.is_pooled or (markers := self.sufficient_markers(session, rule)) is None:
+            return False
+        witness.serve(session)
+        if is_shown := witness.found.issuperset(markers):
+            witness.settled[rule.service] = changes
+        return is_shown
+
     async def has_markers(self, rule: Rule, source: Source, markers: Mapping[str, str]) -> bool:
         """Returns whether a primary has one of these markers, and so the data of the replica.
 

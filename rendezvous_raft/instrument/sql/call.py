@@ -79,7 +79,15 @@ class Tracked:
         if prepared.pending and any(one in prepared.pending for one in session.markers):
             return False  # anybody may have committed it since the last read
         witness, rules = self.peer.witness, self.rules
-        return rules is not None and all(witness.is_settled(session, one.service) for one in rules)
+        if rules is None:
+            return False
+        for rule in rules:
+            if not (
+                witness.is_settled(session, rule.service)
+                or owner.reader.has_shown_all(witness, session, rule)
+            ):
+                return False
+        return True
 
     def can_skip(self, owner: SqlInstrumentor, text: str, *, is_mysql: bool) -> bool:
         """Returns whether a statement with autocommit needs no `Call`. Most queries need none."""
