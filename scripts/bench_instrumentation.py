@@ -108,6 +108,7 @@ def read_elsewhere(write: Callable[[], object], read: Callable[[], object]) -> N
     session = current_session()
     context = RendezvousContext.decode(session.context.encode()) if session else None
     ledger._ended.clear()
+    ledger._older.clear()
     with use_context(context):
         read()
 

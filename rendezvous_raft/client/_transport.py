@@ -331,6 +331,7 @@ class SyncTransport(Transport):
             if (answer := item.answer()) is not None:
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
+            response: AnswerT
             sent: object
             if has_green_threads():
                 response = _green().wait_for(sent := stub.future(call.request, timeout=timeout_s))

@@ -98,9 +98,9 @@ class OrderedInstrumentor(Instrumentor):
         """Returns the rules for data with these names on a server. None: it may be any data."""
         if server in self._whole and self._served_by is self.rules and not tracks_any():
             return self._whole[server].copy()
-        return self._select(server, names)
+        return self._select_by_names(server, names)
 
-    def _select(self, server: str, names: Iterable[str] | None) -> list[Rule]:
+    def _select_by_names(self, server: str, names: Iterable[str] | None) -> list[Rule]:
         self._unmatched_servers.note([server, server.rpartition("/")[0]])
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules

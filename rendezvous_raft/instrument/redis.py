@@ -11,7 +11,8 @@ import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
+from itertools import compress
 from traceback import walk_tb
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -131,16 +132,11 @@ class _Call:
     is_async: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        self.is_async = _is_async(type(self.store))
+        self.is_async = isinstance(self.store, redis.asyncio.Redis)
 
     def send(self, connection: Any) -> Any:
         """Executes it on a connection. For asyncio, the result has to be awaited."""
         return self.original(self.store, connection, *self.arguments, **self.options)
-
-
-@cache
-def _is_async(kind: type) -> bool:
-    return issubclass(kind, redis.asyncio.Redis)
 
 
 class RedisInstrumentor(OrderedInstrumentor):
@@ -208,12 +204,14 @@ class RedisInstrumentor(OrderedInstrumentor):
     async def _execute(self, call: _Call, session: Session, guest: Guest, after: Mode) -> Any:
         effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
         read, written = self._rules_for(guest.server, effects)
-        role, origin = None, ""
+        role, origin, peer = None, "", self._peer(guest)
         if written:
-            role = await self._role(guest, ROLE_S)
-            origin = await self._prepare_write(guest, written, effects, role)
+            role = peer.role
+            if time.monotonic() - peer.asked_s >= ROLE_S:
+                role, peer = await self._role(guest, ROLE_S), self._peer(guest)
+            origin = await self._prepare_write(session, guest, peer, written, effects, role)
         elif len(read) == 1 and effects.is_repeatable and not self.reader.is_idle(session):
-            result = await self._read_at_once(call, session, guest, read[0])
+            result = await self._read_at_once(call, session, guest, peer.witness, read[0])
             if result is not _UNPROVEN:
                 return result
         if effects.reads_any:
@@ -223,10 +221,11 @@ class RedisInstrumentor(OrderedInstrumentor):
         if guest.loss and (guest.mode.has_selected or getattr(call.store, "watching", False)):
             raise guest.loss  # a new connection would silently lack the SELECT or the WATCH
         guest.mode = after
+        peer = self._peer(guest) if guest.loss or read else peer  # it may have connected again
         if role is None:
             result = await resolved(call.send(call.connection))
         else:
-            result = await self._write(call, guest, effects, written, origin)
+            result = await self._write(call, session, guest, peer, effects, written, origin)
         if effects.reads_any:
             result = await self._hide_markers(call, guest, result)
         return result
@@ -240,12 +239,14 @@ class RedisInstrumentor(OrderedInstrumentor):
             return await _without_markers(call, guest, result, prefixes)
         return result
 
-    async def _read_at_once(self, call: _Call, session: Session, guest: Guest, rule: Rule) -> Any:
+    async def _read_at_once(
+        self, call: _Call, session: Session, guest: Guest, witness: Witness, rule: Rule
+    ) -> Any:
         """Sends a read right behind the look for its counters. Returns its result, or `_UNPROVEN`.
 
         The server executes both in order. So if it has the markers, the read has seen their writes.
         """
-        witness, changes = self._peer(guest).witness, session.changes
+        changes = session.changes
         markers = self.reader.sufficient_markers(session, rule)
         if not markers or len(markers) > GLIMPSED_MAX or witness.is_settled(session, rule.service):
             return _UNPROVEN
@@ -274,30 +275,41 @@ class RedisInstrumentor(OrderedInstrumentor):
         return result
 
     async def _prepare_write(
-        self, guest: Guest, written: list[Rule], effects: Effects, role: Role
+        self,
+        session: Session,
+        guest: Guest,
+        peer: _Peer,
+        written: list[Rule],
+        effects: Effects,
+        role: Role,
     ) -> str:
         """Returns the origin of a write. It may send commands, so it precedes the call."""
         if role.is_replica:
             return ""
-        witness = self._peer(guest).witness
+        witness = peer.witness
         history, place = History.of(witness.identity), Place.of(written[0])
         origin = history.recent_origin(place) or await history.origin(guest, place, role)
         # A flush deletes the earlier markers, so its own has to replace all of them.
-        session, at_least = current_session(), 1 if effects.flushes else UNREPLACED_MAX
-        assert session is not None  # noqa: S101 - hooks run only within a request
+        at_least = 1 if effects.flushes else UNREPLACED_MAX
         for rule in written if session.earlier or not session.is_blank else ():
             look = partial(redis_markers.look, guest)
             await look_back(session, rule, origin, witness, look, at_least=at_least)
         return origin
 
     async def _write(
-        self, call: _Call, guest: Guest, effects: Effects, written: list[Rule], origin: str
+        self,
+        call: _Call,
+        session: Session,
+        guest: Guest,
+        peer: _Peer,
+        effects: Effects,
+        written: list[Rule],
+        origin: str,
     ) -> Any:
         """Executes a call with its markers.
 
         The branch of a call that may block, or may turn out to be a read, begins after the answer.
         """
-        peer = self._peer(guest)
         role = peer.role
         is_plain = effects.is_plain and not (role.is_replica or guest.mode.is_occupied)
         marking = None
@@ -320,14 +332,17 @@ class RedisInstrumentor(OrderedInstrumentor):
             elif not is_rejected:
                 if role.is_replica and guest.is_connected:  # it may have been promoted
                     role = await self._role(guest, 0.0)
-                    origin = await self._prepare_write(guest, written, effects, role)
+                    origin = await self._prepare_write(
+                        session, guest, self._peer(guest), written, effects, role
+                    )
                 if not role.is_replica:
                     marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
                     await marking.end_afterwards(error)
         if guest.loss and getattr(call.store, "watching", False):
             raise guest.loss
         if marking is not None:
-            await marking.write.confirm_async()
+            if not self.reader.is_standalone:
+                await marking.write.confirm_async()
             if call.checkpoint is not None:
                 call.checkpoint += written
         return result
@@ -517,8 +532,8 @@ class _Marking:
 
     async def _receive(self, guest: Guest) -> None:
         answers = await guest.receive(len(self._proofs))
-        for answer, is_proof in zip(answers, self._proofs, strict=True):
-            if is_proof and isinstance(answer, Exception):
+        for answer in compress(answers, self._proofs):
+            if isinstance(answer, Exception):
                 raise answer
 
     def _commands(self, guest: Guest) -> list[Command]:

@@ -5,6 +5,8 @@ The coroutines serve both kinds of connections of redis-py. See `tracking/flavor
 
 from __future__ import annotations
 
+import math
+import re
 from asyncio import StreamWriter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -19,6 +21,7 @@ from rendezvous_raft.tracking.flavors import resolved, run_now
 
 BUFFERED_BYTES_MAX = 16_384
 _OK = b"+OK\r\n"
+_STRING = re.compile(rb"\$(\d+)\r\n").match
 _PLAIN_SEND = "AbstractConnection.send_packed_command"
 _IN_DATABASE = "redis.call('SELECT', ARGV[1]) return redis.call(unpack(ARGV, 2))"
 """The SELECT of a script ends with the script, so the connection keeps its database."""
@@ -121,10 +124,8 @@ class Guest:
 
     async def receive(self, count: int) -> list[Any]:
         """Returns the next answers. That of a refused command is its error."""
-        stream: Any = getattr(self._connection, "_reader", None)
-        if count == 1 and getattr(stream, "_buffer", None) == _OK:
-            # The usual answer to a marker has arrived with that of its write. It needs no timeout.
-            await stream.readline()
+        if count == 1 and (received := _received(self._connection)) == _OK:
+            received.clear()  # The usual answer to a marker has arrived with that of its write.
             return [b"OK"]
         answers: list[Any] = []
         for _ in range(count):
@@ -149,8 +150,7 @@ class _StandIn:
     """Passes on to a connection whatever it does not define."""
 
     _connection: Any
-    # A property is faster than `__getattr__`, and redis-py uses these two for each answer.
-    read_response = property(attrgetter("_connection.read_response"))
+    # A property is faster than `__getattr__`, and redis-py uses this one for each answer.
     _resp2_fallback = property(attrgetter("_connection._resp2_fallback"))
 
     def __getattr__(self, name: str) -> Any:
@@ -159,6 +159,8 @@ class _StandIn:
 
 class Trailer(_StandIn):
     """Stands in for a connection, and sends our commands right after those of the application."""
+
+    read_response = property(attrgetter("_connection.read_response"))
 
     def __init__(self, connection: Any, commands: Sequence[Command]) -> None:
         self._connection = connection
@@ -204,6 +206,14 @@ class Forerunner(_StandIn):
         steps = self._exchange(pieces, options.get("check_health", True))
         return steps if self._is_async else run_now(steps)
 
+    def read_response(self, *arguments: Any, **options: Any) -> Any:
+        """See `redis.Connection`. A string that has arrived with our answers needs no timer."""
+        if self._is_async and not arguments and "timeout" not in options:
+            received = _received(self._connection)
+            if (head := _STRING(received)) and len(received) == head.end() + int(head[1]) + 2:
+                options["timeout"] = math.inf
+        return self._connection.read_response(*arguments, **options)
+
     async def _exchange(self, pieces: list[bytes], check_health: object) -> None:
         await resolved(_send(self._connection, pieces, check_health=check_health))
         self.answers = await self._guest.receive(len(self._commands))
@@ -213,9 +223,9 @@ def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
     packed = ""
     for command in commands:
-        packed += f"*{len(command)}\r\n"
-        for word in map(str, command):
-            packed += f"${len(word) if word.isascii() else len(word.encode())}\r\n{word}\r\n"
+        words = list(map(str, command))
+        sizes = map(len, map(str.encode, words))
+        packed += f"*{len(words)}\r\n" + "".join(map("${}\r\n{}\r\n".format, sizes, words))
     return packed.encode()
 
 
@@ -239,6 +249,11 @@ def _send(connection: Any, pieces: list[bytes], **options: Any) -> Any:
 
 async def _write(writer: StreamWriter, packet: bytes) -> None:
     writer.write(packet)
+
+
+def _received(connection: Any) -> Any:
+    """Returns the bytes that the stream of an asyncio connection has, and no parser has taken."""
+    return getattr(getattr(connection, "_reader", None), "_buffer", b"")
 
 
 def _without_cache(connection: Any) -> Any:

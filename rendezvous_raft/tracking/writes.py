@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
 from functools import cache, lru_cache
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
     from rendezvous_raft.tracking.registrar import Registration
 
-ENDED_MAX = 50_000
-"""Ended writes that a process remembers. Reads look for the markers of older ones."""
+ENDED_MAX = 25_000
+"""Ended writes that a process remembers at least. Reads look for the markers of older ones."""
 UNREPLACED_MAX = 3
 """With so many markers of other processes for its server, a write looks for them."""
 CLOCK_ERROR_MS_MAX = 60_000
@@ -340,8 +340,11 @@ class Ledger:
 
     def __init__(self) -> None:
         self._open: WeakValueDictionary[str, Write] = WeakValueDictionary()
-        self._ended: OrderedDict[str, tuple[str, bool]] = OrderedDict()
+        self._ended: dict[str, tuple[str, bool]] = {}
         """The `Witness.identity` of the server that has each write, and whether it is marked."""
+        self._older = self._ended
+        """The same for the writes before those. The garbage collector would visit each entry of an
+        `OrderedDict`, and skips these two."""
 
     def begin(self, write: Write, branch_id: str) -> None:
         """Adds a branch of an open write."""
@@ -351,12 +354,12 @@ class Ledger:
         """Notes which server has the write of a branch."""
         self._ended[branch_id] = _shared((identity, is_marked))
         self._open.pop(branch_id, None)
-        if len(self._ended) > ENDED_MAX:
-            self._ended.popitem(last=False)
+        if len(ended := self._ended) >= ENDED_MAX:
+            self._older, self._ended = ended, {}
 
     def is_needed(self, branch_id: str, session: Session) -> bool:
         """Returns False for a write that was rolled back, or that the request itself has open."""
-        if (ended := self._ended.get(branch_id)) is not None:
+        if (ended := self._outcome(branch_id)) is not None:
             return ended[0] != _EVERYWHERE
         return not self.is_open(branch_id, session)
 
@@ -370,15 +373,18 @@ class Ledger:
         write = self._open.get(branch_id)
         if write:
             return write._identity  # noqa: SLF001
-        return self._ended.get(branch_id, (_NOWHERE,))[0]
+        return (self._outcome(branch_id) or (_NOWHERE,))[0]
 
     def is_committed(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write for this process."""
-        return bool(identity) and self._ended.get(branch_id, (_NOWHERE,))[0] == identity
+        return bool(identity) and (self._outcome(branch_id) or (_NOWHERE,))[0] == identity
 
     def lacks_marker(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write, but not yet its marker."""
-        return bool(identity) and self._ended.get(branch_id) == (identity, False)
+        return bool(identity) and self._outcome(branch_id) == (identity, False)
+
+    def _outcome(self, branch_id: str) -> tuple[str, bool] | None:
+        return self._ended.get(branch_id) or self._older.get(branch_id)
 
 
 ledger = Ledger()
