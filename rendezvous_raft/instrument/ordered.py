@@ -6,6 +6,7 @@ hooks never change a call. `tracking/writes.py` follows a write, and `tracking/r
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Iterable
 from typing import Any, Self
 
@@ -30,6 +31,7 @@ __all__ = [
 SERVERS_MAX = 1_000
 """Servers whose rules an instrumentor remembers."""
 
+_LOOPBACK = re.compile(r"^(localhost|127\.0\.0\.1):")
 _instrumented: dict[OrderedInstrumentor, None] = {}
 
 
@@ -101,11 +103,14 @@ class OrderedInstrumentor(Instrumentor):
         return self._select_by_names(server, names)
 
     def _select_by_names(self, server: str, names: Iterable[str] | None) -> list[Rule]:
-        self._unmatched_servers.note([server, server.rpartition("/")[0]])
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules
         if (served := self._served.get(server)) is None:
             served = self._served[server] = [one for one in self.rules if one.serves(server)]
+        spellings = [server]
+        if served:  # `init` names this machine in both ways
+            spellings += (_LOOPBACK.sub(name, server) for name in ("localhost:", "127.0.0.1:"))
+        self._unmatched_servers.note([*spellings, *(one.rpartition("/")[0] for one in spellings)])
         is_watching = self._unmatched.is_watching or self._unmatched_servers.is_watching
         if not is_watching and all(one.is_whole for one in served):
             self._whole[server] = served

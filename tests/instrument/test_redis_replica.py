@@ -279,6 +279,25 @@ def test_a_look_shares_the_packet_of_its_read_and_a_late_result_is_discarded(
         servers.finish(replica.lrange("list", 0, -1))
 
 
+def test_one_failed_look_does_not_end_the_wait_of_a_read_that_may_proceed(servers, monkeypatch):
+    RedisInstrumentor(
+        [replace(SHOP, timeout=30, on_timeout="proceed")], standalone=True
+    ).instrument()
+    look = redis_markers.look
+
+    async def lose_the_connection(*_):
+        monkeypatch.setattr(redis_markers, "look", look)
+        servers.resume()
+        raise redis.ConnectionError
+
+    before = reads_without_evidence()
+    servers.pause()
+    with use_session(new_request()):
+        servers.primary.set("a", 1)
+        monkeypatch.setattr(redis_markers, "look", lose_the_connection)
+        assert (servers.replica.get("a"), reads_without_evidence()) == (b"1", before)
+
+
 def test_a_read_needs_all_markers_however_many_there_are(servers, instrument, rendezvous_server):
     """A wait lists 10 branches, and a page of a description has 500 of these."""
     with instrument().request():

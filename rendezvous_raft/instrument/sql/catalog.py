@@ -118,7 +118,7 @@ class Catalog:
     async def facts(self, ask: Ask) -> Facts:
         """Returns the facts, for which only the first call asks the server."""
         for query in self._dialect.facts if self.known_facts is None else ():
-            if rows := await ask(query):
+            if (rows := await ask(query)) and _is_readable(rows):
                 variables = await ask(self._dialect.variables) if self._dialect.variables else ()
                 if variables is None:
                     break
@@ -213,3 +213,8 @@ class Catalog:
                     for schema, table in rows
                 )
         return known.get(patterns, True)
+
+
+def _is_readable(facts: Rows) -> bool:
+    """Returns False if the session has chosen an encoding that the driver does not know of."""
+    return facts[0][3] in {"0", "1"}

@@ -197,6 +197,9 @@ def _get(text: str, conditions: Rows, row_count: int) -> str:
                 for at, (_, code, message) in enumerate(conditions, 1)
             )
             chosen = f"CASE {number}{cases} ELSE {variable} END" if cases else variable
+            if number.isdecimal() and 0 < int(number) <= len(conditions):  # CASE mixes the types
+                _, code, message = conditions[int(number) - 1]
+                chosen = _item(item.lower(), int(code), message)
             assignments.append(f"{variable} = {chosen}")
     return "SET " + ", ".join(assignments) if assignments else text
 
@@ -218,8 +221,21 @@ _TOKEN = re.compile(
 _EVALUATED = {"(", "select", "with", "set", "do", "call", "insert", "replace", "update", "delete"}
 """The statements that evaluate a question at once. A definition keeps it for later."""
 _BEFORE_COLUMN = {"select", "distinct", "all", "sql_no_cache", "sql_calc_found_rows", ","}
-_AFTER_COLUMN = {",", ";", "from", "into", "union", "where", "order", "limit", "for", "having"}
+_AFTER_COLUMN = {*",;)", "from", "into", "union", "where", "order", "limit", "for", "having"}
 _OPERATORS = {"and", "or", "xor", "not", "div", "mod", "like", "is", "between", "collate"}
+_INNER_NAME_LENGTH_MAX = 64
+"""The longest name of a column of a derived table."""
+
+
+@dataclass(slots=True)
+class _Level:
+    """A statement, or what stands in one pair of its parentheses."""
+
+    is_in_columns: bool = False
+    first: int = 0
+    """Where the current column begins."""
+    has_changed: bool = False
+    """Whether that column has a question."""
 
 
 def _fill(text: str, counts: dict[str, int | None]) -> str:
@@ -229,27 +245,33 @@ def _fill(text: str, counts: dict[str, int | None]) -> str:
     if words[0] not in _EVALUATED:
         return text
     edits: list[tuple[int, int, str]] = []
-    depth, first, is_in_columns, has_changed = 0, 0, False, False
+    levels = [_Level()]
     for at, word in enumerate(words):
-        if not depth and is_in_columns and word in _AFTER_COLUMN:
-            if has_changed and not _has_alias(words[first:at]):
+        level = levels[-1]
+        if level.is_in_columns and word in _AFTER_COLUMN:
+            if level.has_changed and not _has_alias(words[level.first : at]):
                 end = tokens[at - 1].end()
-                name = text[tokens[first].start() : end][:255].replace("`", "``")
+                name = text[tokens[level.first].start() : end][:255].replace("`", "``")
                 if "%s" not in name and "%(" not in name:  # SQLAlchemy has yet to fill these in
+                    name = name[:_INNER_NAME_LENGTH_MAX].rstrip(" `") if levels[1:] else name
                     edits.append((end, end, f" AS `{name}`"))
-            is_in_columns = word == ","
+            level.is_in_columns = word == ","
         if word == ";":
             break
-        is_in_columns |= not depth and word == "select"
-        if not depth and word in _BEFORE_COLUMN:
-            first, has_changed = at + 1, False
-        depth += (word == "(") - (word == ")")
+        level.is_in_columns |= word == "select"
+        if word in _BEFORE_COLUMN:
+            level.first, level.has_changed = at + 1, False
+        if word == "(":
+            levels.append(_Level())
+        elif word == ")" and levels[1:]:
+            levels.pop()
         token = tokens[at]
-        if (
-            value := counts.get((token["function"] or token["variable"] or "").lower())
-        ) is not None:
-            edits.append((token.start(), token.end(), f"({value})"))
-            has_changed = True
+        value = counts.get((token["function"] or token["variable"] or "").lower())
+        if value is not None:
+            # After ORDER BY, a bare number would stand for a column.
+            edits.append((token.start(), token.end(), f"({value} + 0)"))
+            for outer in levels:
+                outer.has_changed = True
     for start, end, replacement in reversed(edits):
         text = text[:start] + replacement + text[end:]
     return text

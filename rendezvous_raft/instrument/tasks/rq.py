@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from importlib.metadata import distributions
+from itertools import chain
 from typing import Any
 
 from rendezvous_raft.context import current_session, use_session
@@ -43,6 +44,18 @@ def _dump_job(_: object, original: Hook, job: Any, *arguments: Any, **options: A
         fields[jobs.AT_END] = ""
     setattr(job, _STORED if hasattr(job, _STORED) else _SENT, {**(previous or {}), **fields})
     return {**content, **fields}
+
+
+def _execute(_: object, original: Hook, pipeline: Any, /, *arguments: Any, **options: Any) -> Any:
+    """Updates the jobs in a pipeline of the application, which may have written since."""
+    stack = pipeline.command_stack if "rq.job" in sys.modules else []
+    for at, (words, more) in enumerate(stack):
+        is_hash = words and isinstance(words[0], str) and words[0] == "HSET"
+        if is_hash and any(type(name) is str and name == _CREATED for name in words[2::2]):
+            content = dict(zip(words[2::2], words[3::2], strict=False))
+            content |= {jobs.ALL_MARKERS: "", **jobs.fields_to_send(content)}
+            stack[at] = (*words[:2], *chain.from_iterable(content.items())), more
+    return original(pipeline, *arguments, **options)
 
 
 def _restore_job(_: object, original: Hook, job: object, raw_data: Any) -> Any:
@@ -143,6 +156,7 @@ SENDER = Library(
     "2.0",
     {
         "rq.job:Job.to_dict": _dump_job,
+        "redis.client:Pipeline.execute": _execute,
         "rq.job:Job.restore": Always(_restore_job),
         "rq.job:Job.get_status": _ask_for_end(lambda status: status in _ENDED),
         "rq.job:Job.latest_result": _ask_for_end(lambda result: result is not None),

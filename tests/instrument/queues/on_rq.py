@@ -52,6 +52,14 @@ def no_write(name):
 
 
 @way()
+def write_before_the_pipeline_is_executed(name):
+    with queue.connection.pipeline() as pipeline:
+        queue.enqueue(NOTE, name, pipeline=pipeline)
+        write()
+        pipeline.execute()
+
+
+@way()
 def enqueue_many(name):
     write()
     queue.enqueue_many([queue.prepare_data(NOTE, [name])])

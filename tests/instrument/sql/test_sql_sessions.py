@@ -80,12 +80,21 @@ def test_a_table_that_begins_to_refuse_rows_fails_no_transaction(rig, obstacle, 
 
 
 @using([*MYSQL, "mysql+pymysql"])
-def test_mysql_keeps_the_names_of_the_columns_that_ask_about_the_last_statement(rig):
-    text = (
-        "SELECT IF(ROW_COUNT() = 1, 'a', 'b'), row_count( ) + 1 AS n, ROW_COUNT() m,"
-        " CASE WHEN 1 THEN ROW_COUNT() END, (SELECT @@warning_count) /* ROW_COUNT() */ FROM DUAL"
-    )
-
+@pytest.mark.parametrize(
+    "text",
+    [
+        (
+            "SELECT IF(ROW_COUNT() = 1, 'a', 'b'), row_count( ) + 1 AS n, ROW_COUNT() m,"
+            " CASE WHEN 1 THEN ROW_COUNT() END, (SELECT @@warning_count) /* ROW_COUNT() */ FROM DUAL"
+        ),
+        (
+            "SELECT * FROM (SELECT 'b' AS a, ROW_COUNT() UNION SELECT 'a', 9) x"
+            " ORDER BY ROW_COUNT(), a DESC LIMIT 1"
+        ),
+    ],
+    ids=["columns", "a derived table, and an order"],
+)
+def test_mysql_keeps_the_names_of_the_columns_that_ask_about_the_last_statement(rig, text):
     def ask():
         with rig.client.request():
             connection = rig.connect()
