@@ -254,6 +254,10 @@ class Call:
             self.tracked.rules = self._owner.whole_rules(self.tracked.address.server)
         if not (rules := self._owner.select(self.tracked.address.server)):
             return
+        if has_pipeline := self._link.has_pipeline():  # it may be free only now
+            self._is_lazy = True
+            self._conclude(state.observe(self._link.status()))
+            await self._settle()
         if begins_snapshot:
             await self._wait(rules, None)
             return
@@ -280,6 +284,8 @@ class Call:
         if reach.read and not has_waited:
             is_fixed = is_within and await self._aside.is_fixed()
             await self._wait(reach.read, state.snapshot if is_fixed else None)
+        if has_pipeline and self._aside.is_free():
+            await self._lookout.look_ahead(rules, session)
         if writes:
             is_first = not (self.tracked.writes or self.tracked.due)
             await self._begin(reach.written, session)

@@ -117,6 +117,10 @@ class Link(ABC):
         """Returns the id that the connection got in its handshake. A pooler invents one."""
         return None
 
+    def has_pipeline(self) -> bool:
+        """Returns whether a statement leaves the connection busy until a later call."""
+        return False
+
     def was_used(self) -> bool:
         """Returns whether a connection that is new to the hooks may have a snapshot."""
         return self.status() is Status.OPEN

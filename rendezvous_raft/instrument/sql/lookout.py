@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.client._ids import branch_prefix
+from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.sql import notes, prepared
 from rendezvous_raft.instrument.sql.aside import Aside
@@ -70,6 +71,15 @@ class Lookout:
         if reader.is_standalone and await self._aside.would_fix_snapshot():
             await self._wait_apart(rules)
         await reader.wait(rules, self.source(snapshot, hold=self._hold), is_async=is_async)
+
+    async def look_ahead(self, rules: Sequence[Rule], session: Session) -> None:
+        """Looks once, without waiting, for the later reads of a pipeline, which cannot look."""
+        requests = (session, *session.earlier.sessions) if session.earlier else (session,)
+        known = {name: origin for one in requests for name, origin in one.markers.items()}
+        for rule in rules:
+            prefix = branch_prefix(rule.service)
+            if markers := {name: known[name] for name in known if name.startswith(prefix)}:
+                await self._owner.reader.has_markers(rule, self.source(None), markers)
 
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
         """Returns the connection as `tracking` needs it. `functions` are further fields."""

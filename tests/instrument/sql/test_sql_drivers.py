@@ -14,6 +14,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from urllib.parse import urlsplit
 
+import psycopg
 import psycopg2.extras
 import pytest
 import sqlalchemy
@@ -455,6 +456,56 @@ def test_blocks_copies_and_pipelines_of_psycopg(rig):
         rows = rig.connect("us").raw.cursor().stream(READ)
         with pytest.raises(DeadlineExceeded):
             done(anext(rows) if "async" in rig.driver else next(rows))
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+@using(POSTGRES[:2])
+def test_a_read_in_a_pipeline_has_evidence(rig, autocommit):
+    def read(raw):
+        return done(done(raw.execute(READ)).fetchall())
+
+    rig.instrument()
+    done = rig.done
+    writer, replica = (rig.connect(one, autocommit=autocommit).raw for one in ("eu", "us"))
+    with rig.client.request():
+        rig.connect().execute(INSERT)
+        with rig.block(writer.pipeline()):
+            done(writer.execute(BUMP))
+            assert read(writer) == [(1, 1)]
+            done(writer.commit())
+            with rig.block(writer.transaction()):
+                done(writer.execute(BUMP))
+            assert read(writer) == [(1, 2)]
+        with rig.block(replica.pipeline()):
+            with pytest.raises(DeadlineExceeded):
+                read(replica)
+            rig.servers.replicate()
+            assert read(replica) == [(1, 2)]
+
+
+@using(["psycopg"])
+def test_no_statement_of_ours_commits_a_pipeline_whose_rows_were_fetched(rig):
+    rig.instrument()
+    raw = rig.connect().raw
+    with raw.pipeline() as pipeline:
+        raw.execute(f"{INSERT} RETURNING 1").fetchall()
+        with rig.client.request():
+            raw.execute(BUMP)
+        with pytest.raises(psycopg.DataError):
+            raw.execute("SELECT 1 / 0").fetchall()
+        pipeline.sync()
+    assert not rig.sql(READ)
+
+
+@using(["psycopg"])
+def test_a_marker_needs_no_codec_for_the_client_encoding(rig):
+    rig.instrument()
+    raw = rig.connect(autocommit=False).raw
+    with rig.client.request():
+        raw.execute(INSERT)
+        raw.pgconn.exec_(b"SET client_encoding TO euc_tw")
+        raw.commit()
+        assert_tracked(rig, 1)
 
 
 @using(["psycopg2"])

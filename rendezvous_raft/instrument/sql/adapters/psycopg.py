@@ -1,14 +1,14 @@
 """The adapter for psycopg 3, synchronous and asyncio.
 
 In a pipeline, a statement of ours would take part in the errors of those around it. So markers wait
-until the application synchronizes the pipeline.
+until the application synchronizes the pipeline, and looks precede its first statement after that.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Generator, Iterable
-from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -34,6 +34,9 @@ from rendezvous_raft.instrument.sql.link import (
 from rendezvous_raft.instrument.sql.statements import Statement
 from rendezvous_raft.tracking.flavors import resolved
 
+_ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
+"""An attribute of a pipeline. A fetch empties it too, but leaves its implicit transaction open."""
+
 
 class PsycopgLink(Link):
     """A `Connection` or an `AsyncConnection`."""
@@ -55,11 +58,17 @@ class PsycopgLink(Link):
     def status(self) -> Status:
         """See `Link.status`."""
         status = LIBPQ_STATUS[int(self.connection.pgconn.transaction_status)]
+        if status is Status.LOST or not self.has_pipeline():
+            return status
         pipeline = self.connection._pipeline
-        is_busy = (
-            pipeline and pipeline.level and (pipeline.result_queue or not self.is_synchronized)
-        )
-        return Status.BUSY if is_busy and status is not Status.LOST else status
+        is_first = self.is_preparing and getattr(pipeline, _ENDS_WITH_SYNC, True)
+        is_free = not pipeline.result_queue and (self.is_synchronized or is_first)
+        return status if is_free else Status.BUSY
+
+    def has_pipeline(self) -> bool:
+        """See `Link.has_pipeline`."""
+        pipeline = self.connection._pipeline
+        return bool(pipeline and pipeline.level)
 
     def has_autocommit(self) -> bool:
         """See `Link.has_autocommit`."""
@@ -104,7 +113,9 @@ class PsycopgLink(Link):
         return reopen
 
     def _exchange(self, text: str) -> Generator[Any, Any, Rows]:
-        pgconn, encoding = self.connection.pgconn, self.connection.info.encoding
+        pgconn, encoding = self.connection.pgconn, "ascii"
+        with suppress(psycopg.NotSupportedError):  # Python has no codec for it
+            encoding = self.connection.info.encoding
         if has_pipeline := pgconn.pipeline_status:
             pgconn.exit_pipeline_mode()
         try:
@@ -130,6 +141,7 @@ def link_to(connection: Any) -> Link | None:
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields the hooks."""
+    yield psycopg.Pipeline.__base__, "_process_results", _note_results
     for prefix, a, call, stream, copy_ in (
         ("", "", _call, _stream, _copy),
         ("Async", "a", _call_async, _stream_async, _copy_async),
@@ -214,6 +226,12 @@ def _exit_block(block: Any, arguments: Any, _: Any) -> _Plan:
 
 def _synchronize(pipeline: Any, *_: Any) -> _Plan | None:
     return _Plan(pipeline._conn, None, synchronizes=True)
+
+
+def _note_results(_: object, original: Hook, pipeline: Any, queued: Any, results: Any) -> None:
+    is_sync = bool(results) and results[-1].status == pq.ExecStatus.PIPELINE_SYNC
+    setattr(pipeline, _ENDS_WITH_SYNC, is_sync)
+    original(pipeline, queued, results)
 
 
 def _begin(owner: SqlInstrumentor, plan: _Plan | None) -> tuple[Call, PsycopgLink, _Plan] | None:
