@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from unittest.mock import ANY
 
 from hypothesis import strategies as st
 from sql_rig import BUMP, READ
@@ -189,6 +190,9 @@ def run(rig, program, *, autocommit, is_instrumented, forgets=False):
                 result = getattr(writer, method)(argument)
             except Exception as error:  # noqa: BLE001
                 result = type(error), str(error)
+                is_aborted = type(getattr(error, "orig", error)).__name__ == "PipelineAborted"
+                if method == "insert_many" and is_aborted:
+                    result = ANY, ANY  # by chance, psycopg raises this in place of the first error
             data = rig.sql(READ)
             seen.append((argument, result, data))
             if is_instrumented and data != before:
