@@ -409,10 +409,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         peer, now_s = self._peer(guest), time.monotonic()
         if now_s - peer.asked_s < age_s_max:
             return peer.role
-        role = Role()
+        role, earlier_loss = Role(), guest.loss
         if now_s >= self._silent_until_s.get(guest.address, 0.0):
             role = await Role.ask(guest)
-        if guest.loss:  # some proxies answer INFO by hanging up
+        if guest.loss is not earlier_loss:  # some proxies answer INFO by hanging up
             self._silent_until_s[guest.address] = now_s + ROLE_S
         peer = self._peer(guest)  # the question may have opened the connection
         peer.role, peer.asked_s = role, now_s

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from asyncio import StreamWriter
+from asyncio import StreamWriter, get_running_loop
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
@@ -64,7 +64,9 @@ def follow(connection: Any, commands: Iterable[Command]) -> tuple[Mode, Mode]:
             options = [text(word).upper() for word in words_of(command)[1:3]]
             is_occupied = options[1:] != ["ON"] if options[:1] == ["REPLY"] else is_occupied
         elif name != "SELECT":
-            is_occupied = name in _OCCUPYING
+            # After RESET, the server speaks RESP2, whatever the parser of the connection expects.
+            is_confused = name == "RESET" and str(_protocol(connection)) == "3"
+            is_occupied = name in _OCCUPYING or is_confused
         after = Mode(after.has_selected or name in {"RESET", "SELECT"}, is_occupied)
     if after is not FRESH:
         _modes[connection] = _socket(connection), after
@@ -248,12 +250,25 @@ def _send(connection: Any, pieces: list[bytes], **options: Any) -> Any:
 
 
 async def _write(writer: StreamWriter, packet: bytes) -> None:
-    writer.write(packet)
+    """Sends in the next turn of the loop, as redis-py does. The caller then waits for the answer.
+
+    The packets of all tasks so leave in one burst, and wake the server only once.
+    """
+    get_running_loop().call_soon(_write_now, writer, packet)
+
+
+def _write_now(writer: StreamWriter, packet: bytes) -> None:
+    if not writer.is_closing():  # otherwise the read of the answer fails
+        writer.write(packet)
 
 
 def _received(connection: Any) -> Any:
     """Returns the bytes that the stream of an asyncio connection has, and no parser has taken."""
     return getattr(getattr(connection, "_reader", None), "_buffer", b"")
+
+
+def _protocol(connection: Any) -> object:
+    return getattr(_without_cache(connection), "protocol", 2)
 
 
 def _without_cache(connection: Any) -> Any:

@@ -298,6 +298,16 @@ def test_one_failed_look_does_not_end_the_wait_of_a_read_that_may_proceed(server
         assert (servers.replica.get("a"), reads_without_evidence()) == (b"1", before)
 
 
+def test_a_write_after_a_reset_succeeds_and_gets_its_marker(servers, connect, monkeypatch):
+    monkeypatch.setattr(redis_markers, "_histories", {})  # so that a write asks for the notes
+    RedisInstrumentor([SHOP], standalone=True).instrument()
+    primary = connect(protocol=3)
+    with use_session(new_request()):
+        servers.finish(primary.reset())
+        assert servers.finish(primary.set("a", 1)) is True
+        assert marked(servers.primary, list(current_session().markers)) == 1
+
+
 def test_a_read_needs_all_markers_however_many_there_are(servers, instrument, rendezvous_server):
     """A wait lists 10 branches, and a page of a description has 500 of these."""
     with instrument().request():

@@ -85,7 +85,8 @@ def test_a_table_that_begins_to_refuse_rows_fails_no_transaction(rig, obstacle, 
     [
         (
             "SELECT IF(ROW_COUNT() = 1, 'a', 'b'), row_count( ) + 1 AS n, ROW_COUNT() m,"
-            " CASE WHEN 1 THEN ROW_COUNT() END, (SELECT @@warning_count) /* ROW_COUNT() */ FROM DUAL"
+            " CASE WHEN 1 THEN ROW_COUNT() END, (SELECT @@warning_count)"
+            " /* ROW_COUNT() */ FROM DUAL"
         ),
         (
             "SELECT * FROM (SELECT 'b' AS a, ROW_COUNT() UNION SELECT 'a', 9) x"
