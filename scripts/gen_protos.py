@@ -43,7 +43,11 @@ def install_tools() -> Path:
             fresh = Path(scratch) / "tools"
             command = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps"]
             subprocess.run([*command, "--target", str(fresh), *TOOLS], check=True)
-            fresh.rename(tools)
+            try:
+                fresh.rename(tools)
+            except OSError:
+                if not tools.is_dir():  # or another check has installed them meanwhile
+                    raise
     return tools
 
 

@@ -433,6 +433,8 @@ class RedisInstrumentor(OrderedInstrumentor):
                 raise (
                     RuntimeError(error) if isinstance(error, NoPermissionError) else error
                 ) from None
+            except (redis.ConnectionError, redis.TimeoutError) as error:
+                raise ConnectionError(str(error)) from error
 
         async def explain(rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
             place = Place.of(rule)

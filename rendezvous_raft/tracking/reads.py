@@ -264,8 +264,8 @@ class _Looks:
             self.found = snapshot.covered
         self.failure: Exception | None = None
         """Why the last look has failed."""
-        self.had_failed = False
-        """Whether the look before it has failed. That one may only have lost its connection."""
+        self.may_recover = False
+        """Whether that look was the first in a row to fail, and has only lost its connection."""
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether this server has taken one of the writes from this process."""
@@ -292,8 +292,7 @@ class _Looks:
         missing = self.unknown(wanted)
         if not missing or not (self._rule.trust_connection or self.in_snapshot):
             return dict.fromkeys(missing, Absence.NO_LOOK)
-        self.had_failed = self.failure is not None
-        token, self.failure = suppressed.set(True), None
+        had_failed, token, self.failure = bool(self.failure), suppressed.set(True), None
         try:
             for first in range(0, len(missing), LOOK_MAX):
                 some = missing[first : first + LOOK_MAX]
@@ -302,6 +301,7 @@ class _Looks:
             absent = await self._explain({one: wanted[one] for one in missing}) if missing else {}
         except Exception as error:  # noqa: BLE001 - any driver
             self.failure = error
+            self.may_recover = isinstance(error, ConnectionError) and not had_failed
             absent = dict.fromkeys(self._not_committed_here(missing), Absence.NO_LOOK)
             if absent and not isinstance(error, RuntimeError):
                 _warn_once(self._source.server, error)
@@ -512,10 +512,10 @@ class _Read:
         """Returns the error of a request for whose writes the read does not wait any longer."""
         first = next(iter(lacking), "of a request that the cluster no longer holds")
         is_blind = bool(lacking) and set(lacking.values()) == {Absence.NO_LOOK}
-        # A look that has failed, as for a missing table, is repeated once, or to avoid an error.
+        # A look that has failed, as for a missing table, is repeated only to avoid an error.
         is_final = isinstance(looks.failure, RuntimeError) or (
             looks.failure is not None
-            and looks.had_failed
+            and not looks.may_recover
             and (self._proceeds or self._is_cookie(needs))
         )
         can_look = self._rule.trust_connection and not is_final

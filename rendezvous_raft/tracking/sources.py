@@ -136,7 +136,8 @@ class Source:
     server: str
     """`host:port/database`, for messages."""
     look: Look
-    """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed."""
+    """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed, and
+    `ConnectionError` if the next one gets a new connection."""
     origin: Callable[[], str | Awaitable[str]] | None = None
     """Returns `servers/database`, a text that a primary shares with its replicas."""
     snapshot: Snapshot | None = None

@@ -67,4 +67,4 @@ def test_the_light_tables_match_the_hooks():
         for name in table.keys() - {"celery"}
         for place in table[name].hooks
     }
-    assert hooked == set(queues.MODULES)
+    assert hooked - {"redis.client"} == set(queues.MODULES)  # RQ imports that one before its own
