@@ -153,6 +153,7 @@ class Load:
         await until(lambda: self.posts >= goal, PATIENCE_S)
 
 
+@pytest.mark.long
 async def test_no_call_fails_on_the_way_from_off_to_enforce(secured, caplog):
     caplog.set_level(logging.INFO, logger="rendezvous_raft")
     async with AsyncExitStack() as stack:

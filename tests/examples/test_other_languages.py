@@ -156,7 +156,9 @@ def run_node(directory: Path) -> str:
     return output_of(program, "node", "main.js")
 
 
-@pytest.mark.parametrize("run", [run_go, pytest.param(run_java, marks=pytest.mark.long), run_node])
+@pytest.mark.parametrize(
+    "run", [run_node, *(pytest.param(one, marks=pytest.mark.long) for one in (run_go, run_java))]
+)
 def test_a_client_waits_and_repeats_lost_calls_with_the_same_ids(
     run: Callable[[Path], str], lossy_node: LossyNode, tmp_path: Path
 ) -> None:

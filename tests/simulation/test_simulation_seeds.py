@@ -58,7 +58,7 @@ def check_that_much_was_checked(summary: Summary) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "first", [pytest.param(one, marks=[pytest.mark.long] * (one >= 40)) for one in FIXED]
+    "first", [pytest.param(one, marks=[pytest.mark.long] * (one >= 20)) for one in FIXED]
 )
 def test_nothing_that_must_hold_breaks(first: int) -> None:
     check_that_much_was_checked(run(first))

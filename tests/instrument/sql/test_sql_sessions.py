@@ -112,6 +112,20 @@ def test_mysql_keeps_the_names_of_the_columns_that_ask_about_the_last_statement(
 
 
 @using(MYSQL)
+def test_an_open_handler_of_mysql_keeps_its_position(rig):
+    rig.sql("INSERT INTO items VALUES (2, 0), (3, 0)")
+    rig.instrument()
+    connection = rig.connect()
+    with rig.client.request():
+        connection.execute("HANDLER items OPEN")
+        rows = connection.execute("HANDLER items READ `PRIMARY` FIRST")
+        connection.execute("SELECT 1")
+        rows += connection.execute("HANDLER items READ `PRIMARY` NEXT")
+        connection.execute("HANDLER items CLOSE")
+    assert rows == [(2, 0), (3, 0)]
+
+
+@using(MYSQL)
 def test_a_write_of_mysql_does_not_fix_the_snapshot(rig):
     rig.instrument()
     writer = rig.connect(autocommit=False)
