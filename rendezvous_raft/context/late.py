@@ -3,7 +3,7 @@
 A task that a request starts keeps that request, so its reads and messages cover what the request
 has written. But the response has left without the task's later writes. And if the task writes for
 other requests, as a worker behind a queue does, their reads do not wait. Only the application knows
-for whom a task works, so the warning names the place in its code.
+which request a task serves, so the warning names the place in its code.
 """
 
 from __future__ import annotations

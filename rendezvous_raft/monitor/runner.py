@@ -210,7 +210,7 @@ class MonitorProcess:
             except (ProbeMisconfigured, ValueError) as error:
                 place = f"watch of {watch.service} in {watch.region}: checkpoint_url"
                 raise ConfigError((f"{place}: {hide_passwords(str(error))}",)) from None
-            # With a probe of its own, a web request never waits behind a batch of branches.
+            # With a separate probe, a web request never waits behind a batch of branches.
             found[watch.to_selection()] = checkpoints = Checkpoints(writer, build_probe(watch))
             stack.push_async_callback(checkpoints.close)
         return found

@@ -85,7 +85,7 @@ def _execute(
     """Runs a task with its signals, and sends its retry or the tasks that follow it."""
     if not hasattr(task, _STORED):  # In immediate mode, it runs within its caller.
         return original(huey, task, *rest, **options)
-    # Each task has a class of its own, so there is no common method to replace.
+    # Each task has a separate class, so there is no common method to replace.
     task.execute = partial(jobs.as_application, None, task.execute)
     try:
         with jobs.running(arrivals, getattr(task, _STORED)), jobs.bookkeeping():
