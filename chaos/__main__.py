@@ -28,7 +28,7 @@ from chaos import check, harness, hostile, kill, replicas, scenario
 from chaos.attacks import ATTACKS
 from chaos.check import EXIT_CODES
 from chaos.faults import CLUSTER_FAULTS
-from rendezvous_raft.inputs import parse_duration
+from rendezvous_raft.settings.inputs import parse_duration
 
 LINE_EVERY = 20
 """Number of kills between two progress lines when stderr is not a terminal."""

@@ -17,11 +17,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft import syncing
 from rendezvous_raft.__main__ import main
 from rendezvous_raft.replication.raft.links.connections import Message, Outbound
 from rendezvous_raft.replication.raft.links.messages import split_address
 from rendezvous_raft.replication.raft.log.files import RealFile
+from rendezvous_raft.system import syncing
 
 
 class Hooks(ctypes.Structure):

@@ -24,16 +24,16 @@ from pathlib import Path
 
 import aiohttp
 
-from rendezvous_raft.bench.local_cluster import metrics_of, total, until
-from rendezvous_raft.bench.replicated_log import (
+from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
+from rendezvous_raft.interceptor.dev import DevReplica, DevReplicas
+from rendezvous_raft.lab.local_cluster import metrics_of, total, until
+from rendezvous_raft.lab.replicated_log import (
     LOG_APP,
     Service,
     application_of,
     compare_files,
     http_session,
 )
-from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
-from rendezvous_raft.replicate.dev import DevReplica, DevReplicas
 
 VICTIMS = ("leader", "follower", "application")
 LINES_BETWEEN_KILLS = 50

@@ -1,1 +1,1 @@
-../rendezvous_raft/bench/log_app.py
+../rendezvous_raft/lab/log_app.py

@@ -12,8 +12,8 @@ from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 
-from rendezvous_raft.datastores import DATASTORES, MONITOR_FILE
-from rendezvous_raft.inputs import find_keyword, read_text
+from rendezvous_raft.settings.datastores import DATASTORES, MONITOR_FILE
+from rendezvous_raft.settings.inputs import find_keyword, read_text
 
 EXTRAS = {
     "bench": "all",
@@ -133,7 +133,7 @@ def _kinds_in_settings(arguments: list[str], file: str) -> list[str]:
 
 def _advice(package: str, command: str, extras: str) -> str:
     """Returns the error message for a missing package."""
-    from rendezvous_raft.installation import install_command  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.system.installation import install_command  # noqa: PLC0415 - loads slowly
 
     hint = f"; {WITHOUT_EXTRAS[command]}" if command in WITHOUT_EXTRAS else ""
     return (

@@ -161,7 +161,7 @@ class RequestExpired(RendezvousError):
 class LimitExceeded(RendezvousError):
     """The call would exceed a limit. Nothing was changed.
 
-    `details["limit"]` names the limit in `rendezvous_raft.limits`, and `details["value"]` is the
+    `details["limit"]` names the limit in `protocol/limits.py`, and `details["value"]` is the
     value that exceeds it.
     """
 

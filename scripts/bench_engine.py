@@ -39,9 +39,9 @@ import uvloop
 from rendezvous_raft.core.commands import Command, NewBranch, RegisterBranches
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied, BranchesRegistered
-from rendezvous_raft.limits import NodeLimits, RaftTimers
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.system import SystemClock
+from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator

@@ -32,9 +32,6 @@ from pymongo.synchronous.pool import Connection
 
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import RendezvousContext, current_session, use_context, use_session
-from rendezvous_raft.devcluster.stores.mongodb import MongoDbStore
-from rendezvous_raft.devcluster.stores.redis import RedisServer
-from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS
@@ -44,7 +41,10 @@ from rendezvous_raft.instrument.propagate import CLIENTS, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.lab.stores.mongodb import MongoDbStore
+from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
+from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.tracking.writes import ledger
 

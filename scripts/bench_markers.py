@@ -30,14 +30,14 @@ import psycopg
 import redis
 
 from rendezvous_raft.context import use_session
-from rendezvous_raft.devcluster.stores.redis import RedisServer
-from rendezvous_raft.devcluster.stores.sql import PostgresStore
 from rendezvous_raft.instrument import Rule, confirm_writes
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.instrument.sql import PostgresInstrumentor, catalog
-from rendezvous_raft.markers import MARKER_PREFIX, MARKER_TABLE
+from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.sql import PostgresStore
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TABLE
 from rendezvous_raft.testing import TestServer
 
 CASES = ("pool", "connections", "pool-cluster", "connections-cluster", "postgres")

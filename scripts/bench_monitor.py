@@ -27,9 +27,9 @@ from typing import Any
 from rendezvous_raft import AsyncClient, BranchSpec
 from rendezvous_raft.client.results import SubscriptionEventKind
 from rendezvous_raft.devcluster.node_process import NodeProcess, fetch_status
-from rendezvous_raft.devcluster.stores.redis import RedisServer, connect
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
-from rendezvous_raft.markers import MARKER_TTL_S, marker_key
+from rendezvous_raft.lab.stores.redis import RedisServer, connect
+from rendezvous_raft.protocol.markers import MARKER_TTL_S, marker_key
 from rendezvous_raft.shims.redis import add_marker
 from rendezvous_raft.testing import TestServer
 

@@ -14,12 +14,12 @@ from pathlib import Path
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
 from rendezvous_raft.client.evidence import prometheus_counter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.observability.metrics import MetricsRegistry, ReplicaMetrics
 from rendezvous_raft.propagation.calls import dropped_contexts
-from rendezvous_raft.scaling.ceilings import Ceilings
-from rendezvous_raft.scaling.metrics import ScalerMetrics
 from rendezvous_raft.server.build import Metrics
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig

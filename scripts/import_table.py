@@ -56,10 +56,11 @@ def _read_rows(page: str) -> dict[str, str]:
     table = page.split("| package | contents | may import |\n")[1].split("\n\n", maxsplit=1)[0]
     cells = [line.strip("|").split("|") for line in table.splitlines()[1:]]
     rows: dict[str, str] = {}
+    shared = f"{cells[0][0]}, {cells[1][0]}"
     for packages, _, allowed in cells:
         above = ", ".join(f"`{name}`" for name in rows)
         for package in _NAME.findall(packages):
-            rows[package] = f"{cells[0][0]}, {packages}, {allowed.replace('the above', above)}"
+            rows[package] = f"{shared}, {packages}, {allowed.replace('the above', above)}"
     return rows
 
 

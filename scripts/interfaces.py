@@ -44,7 +44,7 @@ def python_api(tree: Path, public: list[str], *, with_imports: bool) -> Items:
     package = griffe.load(PACKAGE, search_paths=[tree], try_relative_path=False)
     for path in public:
         try:
-            found = package.modules_collection[path]
+            found = package.modules_collection[_place_of(path)]
         except KeyError:
             continue  # The comparison reports it if a release had it.
         if not found.is_module:
@@ -56,6 +56,12 @@ def python_api(tree: Path, public: list[str], *, with_imports: bool) -> Items:
             is_promised = member.is_exported or (member.is_public and not name.isupper())
             if (is_promised or with_imports) and name[0] != "_" and not member.is_module:
                 yield from _python_object(f"{path}.{name}", member)
+
+
+def _place_of(path: str) -> str:
+    """Returns where a public name is defined. The package serves the paths of moved modules."""
+    moved = _module("system.moved").places_of(path) if _has("system") else []
+    return str(moved[0]) if moved else path
 
 
 def _python_object(path: str, found: Any) -> Items:

@@ -18,6 +18,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 from rendezvous_raft.cli.app import app
+from rendezvous_raft.system.moved import places_of
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
@@ -36,7 +37,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         else:
             files.append(File.generated(config, _place(path), abs_src_path=str(path)))
     pages = {"commands.md": "# Commands\n\n" + "".join(_commands(app, "rendezvous", None))}
-    for name in public_names():
+    for path in public_names():
+        name, *_ = places_of(path) or [path]
         # A page for each package, and for each module at the top.
         package = ".".join(name.split(".")[:2])
         page = f"api/{package}.md"

@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from rendezvous_raft.config import (
+from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig, load_monitor_config
+from rendezvous_raft.protocol.limits import LIMIT_RANGES, NodeLimits, RaftTimers
+from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.settings.loader import ConfigError
+from rendezvous_raft.settings.node import (
     MASK,
-    Address,
-    ConfigError,
     MemberSettings,
     NodeConfig,
     TimerSettings,
     load_node_config,
 )
-from rendezvous_raft.limits import LIMIT_RANGES, NodeLimits, RaftTimers
-from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig, load_monitor_config
 
 
 def member(number: int, **fields: object) -> dict[str, object]:

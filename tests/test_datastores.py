@@ -12,9 +12,9 @@ from pkgutil import resolve_name
 
 import pytest
 
-from rendezvous_raft.config import ConfigError
-from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.monitor.settings import load_monitor_config
+from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.loader import ConfigError
 
 pytestmark = pytest.mark.slow
 
@@ -75,4 +75,4 @@ def test_a_wrong_probe_is_named(package, kind, message):
 @pytest.mark.parametrize(("old", "new"), [("sql_store", "sql"), ("store_process", "process")])
 def test_released_import_paths_give_the_same_module(old, new):
     module = importlib.import_module(f"rendezvous_raft.devcluster.{old}")
-    assert module is importlib.import_module(f"rendezvous_raft.devcluster.stores.{new}")
+    assert module is importlib.import_module(f"rendezvous_raft.lab.stores.{new}")

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from rendezvous_raft import host_names
-from rendezvous_raft.host_names import HostNames
+from rendezvous_raft.system import host_names
+from rendezvous_raft.system.host_names import HostNames
 
 
 class Dns:

@@ -30,7 +30,7 @@ PAGE = (Path(__file__).parent.parent / "ARCHITECTURE.md").read_text(encoding="ut
         ("client.sync", "rendezvous_raft.tls.authority", False),
         ("context", "json", True),
         ("context", "grpc", False),
-        ("cli.demo", "rendezvous_raft.bench.trial", True),
+        ("cli.demo", "rendezvous_raft.lab.trial", True),
         ("cli.demo", "rendezvous_raft.testing", False),
         ("unlisted", "json", False),
     ],

@@ -16,14 +16,16 @@ from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rendezvous_raft import InvalidArgument, inputs
+from rendezvous_raft import InvalidArgument
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.dev import parse_latencies, parse_names
 from rendezvous_raft.cli.flags import accept_spellings
-from rendezvous_raft.config import ConfigError, NodeConfig, load_node_config
 from rendezvous_raft.instrument.automatic import load_rules
 from rendezvous_raft.monitor.settings import MonitorConfig, load_monitor_config
-from rendezvous_raft.urls import hide_passwords, normalize_url
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.loader import ConfigError
+from rendezvous_raft.settings.node import NodeConfig, load_node_config
+from rendezvous_raft.settings.urls import hide_passwords, normalize_url
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from rendezvous_raft import installation
+from rendezvous_raft.system import installation
 
 ROOT = Path(__file__).parent.parent
 INSTALLED = "rendezvous-raft[cli,tls]==1.2"

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
-from rendezvous_raft.listening import close_server
+from rendezvous_raft.system.listening import close_server
 
 TURNS = range(6)
 """Iterations of the event loop between the connection and the end of the server."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from rendezvous_raft.cli.demo import demo
+from rendezvous_raft.lab.commands.demo import demo
 
 ROOT = Path(__file__).parent.parent
 TOOLS = ("bash", "cat", "cksum", "dirname", "head", "sed")

@@ -26,8 +26,6 @@ from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import Command
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MembershipChange
 from rendezvous_raft.node.ports import (
     AppliedListener,
     Clock,
@@ -36,6 +34,8 @@ from rendezvous_raft.node.ports import (
     SnapshotInfo,
     SnapshotPart,
 )
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION, decode_entry, encode_command
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit

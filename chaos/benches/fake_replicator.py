@@ -16,8 +16,6 @@ from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Command
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.limits import NodeLimits, StateLimits
-from rendezvous_raft.membership import MembershipChange
 from rendezvous_raft.node.ports import (
     AppliedListener,
     Clock,
@@ -26,6 +24,8 @@ from rendezvous_raft.node.ports import (
     SnapshotInfo,
     SnapshotPart,
 )
+from rendezvous_raft.protocol.limits import NodeLimits, StateLimits
+from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.types import NodeName, Region, RequestId, Revision, Role
 

@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import cast
 
 from chaos.benches.fake_clock import FakeClock
-from rendezvous_raft.limits import RaftTimers
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.limits import RaftTimers
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.messages import FrameReader, check_message, encode_frame
 from rendezvous_raft.replication.raft.links.outbox import Outbox
 from rendezvous_raft.replication.raft.links.port import Sender

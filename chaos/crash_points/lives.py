@@ -26,7 +26,7 @@ from rendezvous_raft.core import commands as c
 from rendezvous_raft.core import snapshot as core_snapshot
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.snapshot import Row
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.log.durable_log import (
     DiskFull,
     DurableLog,

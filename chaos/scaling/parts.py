@@ -13,13 +13,13 @@ from pathlib import Path
 
 from chaos.nodes import READY_TIMEOUT_S
 from chaos.stage import Stage
+from rendezvous_raft.admin.scaling.providers import LocalProvider
 from rendezvous_raft.devcluster.cluster import monitor_command
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.shards import running_gateway
-from rendezvous_raft.devcluster.stores.dev import DevStore
-from rendezvous_raft.devcluster.stores.process import find_program
+from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
-from rendezvous_raft.scaling.providers import LocalProvider
+from rendezvous_raft.lab.stores.process import find_program
 
 SERVICE, REGIONS = "posts", ("eu", "us")
 LAG_S = 0.3

@@ -15,8 +15,8 @@ from chaos.scaling.parts import POSTS_PER_S, REGIONS, SERVICE
 from chaos.stage import Stage
 from rendezvous_raft import AsyncClient, RendezvousContext, use_context
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.markers import marker_key
-from rendezvous_raft.shard_map import shard_of
+from rendezvous_raft.protocol.markers import marker_key
+from rendezvous_raft.protocol.shard_map import shard_of
 
 TIMEOUT_S = 30.0
 LATE_S_MAX = 5.0

@@ -22,11 +22,11 @@ from chaos.scaling.plot import Sample, draw
 from chaos.scaling.posts import TIMEOUT_S, Posts
 from chaos.stage import Fault, Stage, Turn, Void
 from rendezvous_raft import AsyncClient
+from rendezvous_raft.admin.scaling.scaler import step_in
 from rendezvous_raft.client.results import ClusterDescription
 from rendezvous_raft.client.shard_admin import ShardAdmin, ShardDescription
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.scaling.scaler import step_in
-from rendezvous_raft.shard_map import HOME, Shard
+from rendezvous_raft.protocol.shard_map import HOME, Shard
 from rendezvous_raft.types import Role
 
 HIGH = 4

@@ -72,7 +72,7 @@ from rendezvous_raft.core.invariants import History, check_basic, check_delta
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Rejected
 from rendezvous_raft.core.snapshot import digest
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, CommandId, LeaseId, Region, RequestId, Service
 
 MARGIN = "    "

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from chaos.simulation.stable_log import StableLog
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.log.metadata import UNNAMED, Birth
 from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP, decode_membership
 from rendezvous_raft.types import Standing

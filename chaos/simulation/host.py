@@ -29,11 +29,10 @@ from chaos.simulation.trace import Trace
 from rendezvous_raft.core.commands import GROUPS_VERSION, Command
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.host_names import HostNames
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import ClusterStatus, SilentObserver
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.group_commit import GroupCommit
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
@@ -59,6 +58,7 @@ from rendezvous_raft.replication.raft.tools.new_cluster import (
 )
 from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin
 from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.system.host_names import HostNames
 from rendezvous_raft.types import (
     BranchId,
     CommandId,

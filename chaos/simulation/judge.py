@@ -22,7 +22,7 @@ from rendezvous_raft.core.commands import (
 )
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.membership import Membership
+from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.codec import decode_entry
 from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.raft.links.greetings import Greeting

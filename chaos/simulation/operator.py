@@ -22,7 +22,7 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.trace import Trace
 from rendezvous_raft import errors
-from rendezvous_raft.membership import (
+from rendezvous_raft.protocol.membership import (
     AddMember,
     MemberConfig,
     Membership,

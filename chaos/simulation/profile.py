@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass, field, fields, replace
 
 from chaos.simulation.disk import DiskSpeed
-from rendezvous_raft.limits import RaftTimers
+from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.types import Region
 

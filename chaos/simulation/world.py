@@ -31,7 +31,7 @@ from rendezvous_raft.core.commands import Barrier
 from rendezvous_raft.core.events import RequestExpired
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
 from rendezvous_raft.types import CommandId, NodeName
 

@@ -17,10 +17,10 @@ from chaos.history import Written
 from chaos.nodes import NotRecovered
 from chaos.social.users import Users
 from chaos.stage import Turn, Void, evidence
-from rendezvous_raft.bench.channels import STREAM
-from rendezvous_raft.bench.social.network import READY_TIMEOUT_S
-from rendezvous_raft.bench.social.services import COMPOSE, STORAGE, TIMELINE
 from rendezvous_raft.devcluster.node_process import NodeFailed
+from rendezvous_raft.lab.channels import STREAM
+from rendezvous_raft.lab.social.network import READY_TIMEOUT_S
+from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE
 
 BURST = 20
 """Posts that a service gets right before it is killed, so that it dies in the middle of some."""

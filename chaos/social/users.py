@@ -12,13 +12,13 @@ from contextlib import suppress
 import asyncpg
 
 from chaos.history import History, Outcome, Read, Written
-from rendezvous_raft.bench.social.network import SocialNetwork
-from rendezvous_raft.bench.social.services import STORAGE
-from rendezvous_raft.bench.social.trace import Step
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.context import RendezvousContext, use_context
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.lab.social.network import SocialNetwork
+from rendezvous_raft.lab.social.services import STORAGE
+from rendezvous_raft.lab.social.trace import Step
+from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.shims.sql import AsyncSqlShim
 
 STORE = "postgres"

@@ -11,9 +11,9 @@ from chaos.nodes import NotRecovered
 from chaos.social import faults
 from chaos.social.users import Users
 from chaos.stage import Fault, Stage, Turn
-from rendezvous_raft.bench.social.network import SocialNetwork
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.directories import temporary_directory
+from rendezvous_raft.lab.social.network import SocialNetwork
 
 WRITER_REGION, READER_REGION = "eu", "us"
 LAG_S = 0.3

@@ -32,9 +32,9 @@ from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.devcluster.cluster import monitor_command
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeProcess
-from rendezvous_raft.devcluster.stores.sql import PostgresStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
 from rendezvous_raft.instrument.receive import Reception
+from rendezvous_raft.lab.stores.sql import PostgresStore
 
 STANDALONE, CLUSTER = MODES = ("standalone", "cluster")
 MOVES, WAITS = LIBRARIES = ("sqlalchemy", "psycopg")

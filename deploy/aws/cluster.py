@@ -23,10 +23,12 @@ from pydantic import (
     model_validator,
 )
 
-from rendezvous_raft import inputs
 from rendezvous_raft.admin.machines import TLS, member_settings, monitor_settings, to_toml
-from rendezvous_raft.config import MemberSettings, SettingsTable, describe_faults, matching
 from rendezvous_raft.monitor.settings import WATCHES_MAX, WatchConfig
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.addresses import matching
+from rendezvous_raft.settings.loader import SettingsTable, describe_faults
+from rendezvous_raft.settings.node import MemberSettings
 
 GRPC_PORT, HTTP_PORT, RAFT_PORT = 7600, 7601, 7602
 FIRST_NODE, FIRST_MONITOR, DASHBOARDS = 10, 20, 25

@@ -96,7 +96,7 @@ spec:
         # The interceptor starts the application, so both are in one image and one container.
         - name: replica
           image: rendezvous-raft:0.1.0
-          args: [replicate, --, python, -m, rendezvous_raft.bench.log_app]
+          args: [replicate, --, python, -m, rendezvous_raft.lab.log_app]
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -14,8 +14,8 @@ import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from rendezvous_raft.devcluster.stores.redis import RedisStore
-from rendezvous_raft.devcluster.stores.sql import PostgresStore
+from rendezvous_raft.lab.stores.redis import RedisStore
+from rendezvous_raft.lab.stores.sql import PostgresStore
 
 
 def write_settings(database: PostgresStore, broker: RedisStore) -> None:

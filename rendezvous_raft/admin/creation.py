@@ -25,13 +25,15 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from rendezvous_raft import inputs
 from rendezvous_raft.admin import machines
 from rendezvous_raft.admin.layout import OPERATOR, Client, Layout, Member, Monitor
-from rendezvous_raft.config import Address, NodeConfig, describe_faults
-from rendezvous_raft.installation import NAME
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
-from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.protocol.shard_map import HOME
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.settings.loader import describe_faults
+from rendezvous_raft.settings.node import NodeConfig
+from rendezvous_raft.system.installation import NAME
 from rendezvous_raft.tls.authority import LOCAL_HOSTS, Authority, CertificateSpec
 from rendezvous_raft.tls.certificates import read_certificates
 from rendezvous_raft.tls.identity import ClientRole

@@ -17,10 +17,10 @@ from importlib import import_module
 from typing import Any, ClassVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rendezvous_raft import markers
 from rendezvous_raft.admin.servers import DEFAULT_PORTS, Server
-from rendezvous_raft.markers import MARKER_TABLE
-from rendezvous_raft.urls import hide_passwords, redis_error_text
+from rendezvous_raft.protocol import markers
+from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.settings.urls import hide_passwords, redis_error_text
 
 TIMEOUT_S = 10
 """For connecting, and for each answer."""

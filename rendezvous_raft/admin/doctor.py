@@ -15,14 +15,14 @@ from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.admin.rules import is_standalone
 from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.admin.standalone import read_rules, without_horizon
-from rendezvous_raft.datastores import DATASTORES
-from rendezvous_raft.inputs import suggestion
 from rendezvous_raft.instrument.automatic import RULES_FILE
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.markers import DOCTOR_PREFIX
 from rendezvous_raft.monitor.primaries import OrderedPrimary, primary_types
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
-from rendezvous_raft.urls import normalize_url
+from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
+from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.inputs import suggestion
+from rendezvous_raft.settings.urls import normalize_url
 
 
 def compare_settings(

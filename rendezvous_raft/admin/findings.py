@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 _CAUSES = (
     (

@@ -10,16 +10,10 @@ from typing import Annotated, Any, Self, TypeVar
 
 from pydantic import AfterValidator, Field, model_validator
 
-from rendezvous_raft.config import (
-    Address,
-    MemberSettings,
-    Name,
-    RegionName,
-    SettingsTable,
-    check_dialable,
-    matching,
-)
-from rendezvous_raft.shard_map import HOME, SHARD_NAME_PATTERN
+from rendezvous_raft.protocol.shard_map import HOME, SHARD_NAME_PATTERN
+from rendezvous_raft.settings.addresses import Address, Name, RegionName, check_dialable, matching
+from rendezvous_raft.settings.loader import SettingsTable
+from rendezvous_raft.settings.node import MemberSettings
 
 OPERATOR = "operator"
 """The client that every cluster has, with the role of the same name."""

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from rendezvous_raft.bench.traces import Distribution
+from rendezvous_raft.admin.figures import Distribution
 
 IN_FLIGHT_MAX = 10_000
 """Calls at a fixed rate that may be in progress. Further ones count as failed."""

@@ -21,8 +21,8 @@ from rendezvous_raft.tls.certificates import read_certificates
 from rendezvous_raft.tls.identity import ClientRole, identity_of
 
 if TYPE_CHECKING:
-    from rendezvous_raft.config import MemberSettings
     from rendezvous_raft.monitor.settings import WatchConfig
+    from rendezvous_raft.settings.node import MemberSettings
 
 TLS = "/etc/rendezvous/tls"
 UNITS = ("rendezvous", "rendezvous-gateway", "rendezvous-monitor")

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft import inputs
 from rendezvous_raft.admin.rules import as_toml, check_addition, entries_of
 from rendezvous_raft.admin.servers import Server, parse_server
 from rendezvous_raft.monitor.primaries import primary_types
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import MonitorConfig
+from rendezvous_raft.settings import inputs
 
 _HEAD = """\
 # What the monitors watch. This file has the passwords of its URLs: keep it out of version control.

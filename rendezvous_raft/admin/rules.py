@@ -18,12 +18,12 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft import inputs
 from rendezvous_raft.admin.servers import Server
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS, SWITCHES
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.limits import NAME_BYTES_MAX
+from rendezvous_raft.protocol.limits import NAME_BYTES_MAX
+from rendezvous_raft.settings import inputs
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1")

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rendezvous_raft import inputs
-from rendezvous_raft.datastores import DATASTORES
-from rendezvous_raft.urls import normalize_url
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.urls import normalize_url
 
 DEFAULT_REGION = "local"
 DEFAULT_PORTS = {"redis": 6379, "postgres": 5432, "mysql": 3306, "mongodb": 27017}

@@ -22,12 +22,12 @@ from rendezvous_raft.admin.databases import (
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import Server, parse_servers
-from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import queues
 from rendezvous_raft.instrument.automatic import RULES_FILE, load_rules
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.markers import DOCTOR_PREFIX, MARKER_TABLE
+from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_TABLE
+from rendezvous_raft.settings.datastores import DATASTORES
 
 POLL_INTERVAL_S = 0.05
 CREATE = "rendezvous init --standalone --apply-schema PRIMARY_URL"

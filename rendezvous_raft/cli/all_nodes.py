@@ -25,7 +25,7 @@ from rendezvous_raft.errors import (
     RendezvousError,
     Unauthenticated,
 )
-from rendezvous_raft.shard_map import HOME, Shard, shard_of
+from rendezvous_raft.protocol.shard_map import HOME, Shard, shard_of
 from rendezvous_raft.types import identity_text
 
 ASK_TIMEOUT_S = 3.0

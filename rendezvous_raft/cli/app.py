@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 import click
 
-from rendezvous_raft import inputs
 from rendezvous_raft.cli.flags import accept_spellings, variables_of
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -26,7 +25,8 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
-from rendezvous_raft.urls import hide_passwords
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.urls import hide_passwords
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +51,13 @@ _OTHER = "Other"
 COMMANDS = (
     LazyCommand(
         "demo",
-        "rendezvous_raft.cli.demo:demo",
+        "rendezvous_raft.lab.commands.demo:demo",
         _RUN,
         "Show the inconsistent reads that Rendezvous prevents.",
     ),
     LazyCommand(
         "bench",
-        "rendezvous_raft.cli.bench:bench",
+        "rendezvous_raft.lab.commands.bench:bench",
         _RUN,
         "Measure a cluster, and what it adds to real datastores.",
     ),

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rendezvous_raft import syncing
 from rendezvous_raft.cli.all_nodes import session_for, shards_at
 from rendezvous_raft.cli.offline import inspect_snapshot
 from rendezvous_raft.cli.output import Table
@@ -36,17 +35,18 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.cli.settings import config_option
 from rendezvous_raft.errors import NoLeader, RendezvousError, Unavailable
-from rendezvous_raft.membership import MemberConfig
-from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.protocol.membership import MemberConfig
+from rendezvous_raft.protocol.shard_map import HOME
+from rendezvous_raft.system import syncing
 from rendezvous_raft.types import NodeName, Region
 
 if TYPE_CHECKING:
     from typing import BinaryIO
 
-    from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.replication.machines import AnyKind
     from rendezvous_raft.replication.raft.log.metadata import Owner
     from rendezvous_raft.replication.raft.tools.new_cluster import SavedState
+    from rendezvous_raft.settings.node import NodeConfig
 
 TAKE_TIMEOUT_S = 30.0
 """Time for a node to write a snapshot to its own disk."""

@@ -27,7 +27,7 @@ from rendezvous_raft.client.results import (
     RegisterBranchesResult,
     RegisterBranchResult,
 )
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 
 
 @click.group()

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 
 import click
 
-from rendezvous_raft.bench.load import Tally, drive
-from rendezvous_raft.bench.report import cell, for_json
+from rendezvous_raft.admin.figures import cell, for_json
+from rendezvous_raft.admin.load import Tally, drive
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, run, session_of, shared_options
 from rendezvous_raft.client import AsyncClient, CloseSpec
 from rendezvous_raft.errors import BranchNotFound, PermissionDenied, RendezvousError
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 
 SERVICE = "rendezvous-check-perf"
 RATE_SHARE_MIN = 0.9

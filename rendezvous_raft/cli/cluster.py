@@ -38,7 +38,7 @@ from rendezvous_raft.cli.session import (
 from rendezvous_raft.client import MemberSpec
 from rendezvous_raft.client.results import ClusterDescription, DigestResult, MemberDescription
 from rendezvous_raft.errors import AlreadyExists, InvalidArgument, RendezvousError, Unavailable
-from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.tls.protection import WEAKER, cluster_warnings, refusal_of
 from rendezvous_raft.types import Standing
 

@@ -11,10 +11,10 @@ import click
 
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, fail, output_options, session_of
-from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.protocol.shard_map import HOME
 
 if TYPE_CHECKING:
-    from rendezvous_raft.config import SettingsTable
+    from rendezvous_raft.settings.loader import SettingsTable
 
 _Entry = TypeVar("_Entry", bound="SettingsTable")
 _PLACE = "NAME=HOST[:PORT][@REGION]"

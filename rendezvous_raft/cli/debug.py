@@ -45,9 +45,9 @@ from rendezvous_raft.cli.session import (
     shared_options,
 )
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
-from rendezvous_raft.inputs import expand_path
-from rendezvous_raft.limits import NODE_NAME_PATTERN
-from rendezvous_raft.shard_map import SHARD_NAME_PATTERN, Shard
+from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
+from rendezvous_raft.protocol.shard_map import SHARD_NAME_PATTERN, Shard
+from rendezvous_raft.settings.inputs import expand_path
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.types import identity_text
 

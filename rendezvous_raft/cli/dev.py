@@ -42,7 +42,7 @@ from rendezvous_raft.devcluster.node_process import NodeFailed
 from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies, check_ports
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.inputs import parse_list
+from rendezvous_raft.settings.inputs import parse_list
 
 NODES_MAX = 15
 SHARDS_MAX = 8

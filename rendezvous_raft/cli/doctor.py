@@ -24,8 +24,8 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
-from rendezvous_raft.datastores import MONITOR_FILE
 from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE
+from rendezvous_raft.settings.datastores import MONITOR_FILE
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 

@@ -1,4 +1,4 @@
-"""Lets all flags accept the spellings of `rendezvous_raft.inputs`.
+"""Lets all flags accept the spellings of `rendezvous_raft.settings.inputs`.
 
 Commands declare their flags with click's own types. The root command adapts each command when it
 loads it, so that no flag can be forgotten.
@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from rendezvous_raft import inputs
+from rendezvous_raft.settings import inputs
 
 
 def accept_spellings(command: click.Command) -> None:

@@ -21,8 +21,8 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
-from rendezvous_raft.datastores import MONITOR_FILE
 from rendezvous_raft.instrument.automatic import RULES_FILE
+from rendezvous_raft.settings.datastores import MONITOR_FILE
 
 
 @click.command(
@@ -117,7 +117,7 @@ def _set_up_cluster(
     from rendezvous_raft.admin.monitors import check_endpoints, plan_monitors
     from rendezvous_raft.cli.marker_table import PRIMARIES, finish
     from rendezvous_raft.cli.monitor import usable_settings
-    from rendezvous_raft.config import describe_faults
+    from rendezvous_raft.settings.loader import describe_faults
 
     rules, monitors = Path(RULES_FILE), Path(MONITOR_FILE)
     files = {name: file for name, file in dataclasses.asdict(session.tls).items() if file}

@@ -7,13 +7,14 @@ from pathlib import Path
 
 from rendezvous_raft.cli.session import Session
 from rendezvous_raft.cli.settings import load
-from rendezvous_raft.config import ConfigError, NodeConfig
-from rendezvous_raft.replicate.machine import KIND as HISTORY
-from rendezvous_raft.replicate.settings import ReplicaConfig
+from rendezvous_raft.interceptor.machine import KIND as HISTORY
+from rendezvous_raft.interceptor.settings import ReplicaConfig
 from rendezvous_raft.replication.machines import AnyKind
 from rendezvous_raft.replication.raft.log.files import StorageError
 from rendezvous_raft.replication.raft.tools.inspect import machine_at
 from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.settings.loader import ConfigError
+from rendezvous_raft.settings.node import NodeConfig
 
 KINDS: tuple[AnyKind, ...] = (STORE, HISTORY)
 

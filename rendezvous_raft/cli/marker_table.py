@@ -21,14 +21,14 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.markers import (
+from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
+from rendezvous_raft.monitor.primaries import SqlPrimary, primary_types
+from rendezvous_raft.protocol.markers import (
     MARKER_TABLE,
     MARKER_TTL_S,
     Layout,
 )
-from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
-from rendezvous_raft.monitor.primaries import SqlPrimary, primary_types
-from rendezvous_raft.urls import hide_passwords, normalize_url
+from rendezvous_raft.settings.urls import hide_passwords, normalize_url
 
 PRIMARIES = primary_types()
 SQL_PRIMARIES = {kind: one for kind, one in PRIMARIES.items() if issubclass(one, SqlPrimary)}

@@ -29,13 +29,13 @@ from rendezvous_raft.cli.settings import (
     setting_option,
     show_config_option,
 )
-from rendezvous_raft.config import ConfigError
-from rendezvous_raft.datastores import DATASTORES, installed_datastores
 from rendezvous_raft.monitor import inspection
 from rendezvous_raft.monitor.ports import MetadataService, Probe, Selection
 from rendezvous_raft.monitor.runner import build_probe, connect, run_monitor
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig, load_monitor_config
+from rendezvous_raft.settings.datastores import DATASTORES, installed_datastores
+from rendezvous_raft.settings.loader import ConfigError
 from rendezvous_raft.types import BranchId
 
 _T = TypeVar("_T")

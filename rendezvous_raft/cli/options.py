@@ -16,7 +16,7 @@ from rendezvous_raft.context import (
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.inputs import parse_seconds
+from rendezvous_raft.settings.inputs import parse_seconds
 from rendezvous_raft.types import Consistency
 
 DURATION_S_MAX = 7 * 24 * 3_600.0

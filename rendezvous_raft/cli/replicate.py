@@ -22,12 +22,12 @@ from rendezvous_raft.cli.session import (
     session_of,
 )
 from rendezvous_raft.cli.settings import config_option, load, print_settings, setting_option
-from rendezvous_raft.membership import MEMBERS_MAX
+from rendezvous_raft.protocol.membership import MEMBERS_MAX
 
 if TYPE_CHECKING:
-    from rendezvous_raft.replicate.dev import DevReplicas
-    from rendezvous_raft.replicate.settings import ReplicaConfig
-    from rendezvous_raft.replicate.verdict import Verdict
+    from rendezvous_raft.interceptor.dev import DevReplicas
+    from rendezvous_raft.interceptor.settings import ReplicaConfig
+    from rendezvous_raft.interceptor.verdict import Verdict
 
 WATCH_S = 0.5
 """How often `--dev` asks its replicas whether they serve."""
@@ -215,7 +215,7 @@ def replicate(
     if dev and skip:
         raise click.UsageError("--skip needs the data directory of one replica, and not --dev")
     from rendezvous_raft.devcluster.directories import temporary_directory  # noqa: PLC0415
-    from rendezvous_raft.replicate.settings import ReplicaConfig  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.interceptor.settings import ReplicaConfig  # noqa: PLC0415 - loads slowly
 
     with ExitStack() as stack:
         if dev and flags["data_dir"] is None:
@@ -231,7 +231,7 @@ def replicate(
             replicas = _dev_replicas(settings, command, count=dev, base_port=base_port)
             asyncio.run(_serve(session, replicas, as_json=as_json or session.is_json))
         else:
-            from rendezvous_raft.replicate.interceptor import run_replica  # noqa: PLC0415
+            from rendezvous_raft.interceptor.interceptor import run_replica  # noqa: PLC0415
             from rendezvous_raft.server.main import START_PATIENCE_S  # noqa: PLC0415
 
             patience_s = START_PATIENCE_S if die_with_parent is None else 0.0
@@ -239,7 +239,7 @@ def replicate(
 
 
 def _skip(session: Session, settings: ReplicaConfig, index: int) -> None:
-    from rendezvous_raft.replicate.interceptor import ask_to_skip  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.interceptor.interceptor import ask_to_skip  # noqa: PLC0415 - loads slowly
 
     next_step = "/readyz of a replica names the request at which its application fails"
     try:
@@ -261,7 +261,7 @@ def _skip(session: Session, settings: ReplicaConfig, index: int) -> None:
 def _dev_replicas(
     settings: ReplicaConfig, command: tuple[str, ...], *, count: int, base_port: int
 ) -> DevReplicas:
-    from rendezvous_raft.replicate.dev import DevReplicas  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.interceptor.dev import DevReplicas  # noqa: PLC0415 - loads slowly
 
     given = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True)
     if chosen := [name for name in _CHOSEN_BY_DEV if name in given]:
@@ -278,9 +278,9 @@ async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> N
     """Runs the replicas until a signal arrives."""
     from rendezvous_raft.cli.dev import stop_event  # noqa: PLC0415 - loads slowly
     from rendezvous_raft.devcluster.node_process import NodeFailed  # noqa: PLC0415
-    from rendezvous_raft.replicate.application import CANNOT_START  # noqa: PLC0415
-    from rendezvous_raft.replicate.dev import Unusable  # noqa: PLC0415
-    from rendezvous_raft.replicate.verdict import Verdict  # noqa: PLC0415
+    from rendezvous_raft.interceptor.application import CANNOT_START  # noqa: PLC0415
+    from rendezvous_raft.interceptor.dev import Unusable  # noqa: PLC0415
+    from rendezvous_raft.interceptor.verdict import Verdict  # noqa: PLC0415
 
     async def run() -> None:
         async with replicas:
@@ -348,7 +348,7 @@ async def _watch(
 ) -> None:
     """Says when a replica leaves the service or returns, and when answers differ."""
     from rendezvous_raft.devcluster.node_process import fetch_readiness  # noqa: PLC0415
-    from rendezvous_raft.replicate.dev import failed_checks  # noqa: PLC0415
+    from rendezvous_raft.interceptor.dev import failed_checks  # noqa: PLC0415
 
     with suppress(TimeoutError):
         await asyncio.wait_for(started.wait(), QUIET_START_S)

@@ -47,8 +47,8 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.context import current_context, use_context
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
-from rendezvous_raft.shard_map import HOME, Shard
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.protocol.shard_map import HOME, Shard
 from rendezvous_raft.types import Consistency, Status, identity_text
 
 LIST_MAX = 10_000

@@ -13,6 +13,12 @@ from typing import Any
 
 import click
 
+from rendezvous_raft.admin.scaling.ceilings import UNITS, Ceilings
+from rendezvous_raft.admin.scaling.metrics import ScalerMetrics, served
+from rendezvous_raft.admin.scaling.policy import Policy, instances
+from rendezvous_raft.admin.scaling.prometheus import NoMetrics, Prometheus
+from rendezvous_raft.admin.scaling.providers import CommandProvider, LocalProvider, Provider
+from rendezvous_raft.admin.scaling.scaler import Scaler, shards_of
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -25,16 +31,10 @@ from rendezvous_raft.cli.session import (
     shared_options,
 )
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.config import Address
-from rendezvous_raft.limits import SHARDS_MAX
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
-from rendezvous_raft.scaling.ceilings import UNITS, Ceilings
-from rendezvous_raft.scaling.metrics import ScalerMetrics, served
-from rendezvous_raft.scaling.policy import Policy, instances
-from rendezvous_raft.scaling.prometheus import NoMetrics, Prometheus
-from rendezvous_raft.scaling.providers import CommandProvider, LocalProvider, Provider
-from rendezvous_raft.scaling.scaler import Scaler, shards_of
+from rendezvous_raft.protocol.limits import SHARDS_MAX
+from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.types import identity_text
 
 _Decorator = Callable[[Any], Any]

@@ -33,7 +33,7 @@ from rendezvous_raft.cli.settings import (
 )
 
 if TYPE_CHECKING:
-    from rendezvous_raft.config import NodeConfig
+    from rendezvous_raft.settings.node import NodeConfig
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
 _PR_SET_PDEATHSIG = 1
@@ -241,7 +241,7 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
 
 def load_config(session: Session, config: Path | None, overrides: dict[str, object]) -> NodeConfig:
     """Returns the settings of the node. If they are invalid, prints why and exits."""
-    from rendezvous_raft.config import load_node_config  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.settings.node import load_node_config  # noqa: PLC0415 - loads slowly
 
     return load(session, load_node_config, config, overrides)
 

@@ -28,9 +28,9 @@ from rendezvous_raft.cli.output import (
     print_answer,
     wrapped,
 )
-from rendezvous_raft.inputs import parse_list
+from rendezvous_raft.settings.inputs import parse_list
+from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.tls.client_files import ClientTlsFiles
-from rendezvous_raft.urls import hide_passwords
 
 if TYPE_CHECKING:
     from rendezvous_raft import AsyncClient

@@ -14,7 +14,7 @@ from rendezvous_raft.cli.output import GAP, Table
 from rendezvous_raft.cli.session import ExitCode, Session, fail
 
 if TYPE_CHECKING:
-    from rendezvous_raft.config import Settings
+    from rendezvous_raft.settings.loader import Settings
 
 _SettingsT = TypeVar("_SettingsT", bound="Settings")
 _Command = TypeVar("_Command", bound=Callable[..., object])
@@ -55,7 +55,7 @@ def load(
     Raises:
         click.exceptions.Exit: They are invalid. The message has been printed.
     """
-    from rendezvous_raft.config import ENVIRONMENT_PREFIX, ConfigError  # noqa: PLC0415 - slow
+    from rendezvous_raft.settings.loader import ENVIRONMENT_PREFIX, ConfigError  # noqa: PLC0415
 
     try:
         return load_file(file, flags)

@@ -11,7 +11,7 @@ from rendezvous_raft.cli.all_nodes import shards_at
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import Session, confirm, examples, run, session_of, shared_options
-from rendezvous_raft.shard_map import HOME, Endpoint, Shard, ShardState
+from rendezvous_raft.protocol.shard_map import HOME, Endpoint, Shard, ShardState
 from rendezvous_raft.types import identity_text
 
 if TYPE_CHECKING:

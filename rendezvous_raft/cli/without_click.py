@@ -15,10 +15,10 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
-from rendezvous_raft import inputs
 from rendezvous_raft.cli.launch import DEFAULT_ENDPOINTS, OBSERVE, SETTINGS, NotStarted, launch
 from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE
-from rendezvous_raft.urls import hide_passwords
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.urls import hide_passwords
 
 
 class _Parser(argparse.ArgumentParser):

@@ -38,8 +38,12 @@ from rendezvous_raft.errors import (
     RendezvousError,
     VisibilityUnknown,
 )
-from rendezvous_raft.inputs import parse_bool
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX, REQUIRED_BRANCHES_MAX, NodeLimits
+from rendezvous_raft.protocol.limits import (
+    GRPC_MESSAGE_BYTES_MAX,
+    REQUIRED_BRANCHES_MAX,
+    NodeLimits,
+)
+from rendezvous_raft.settings.inputs import parse_bool
 from rendezvous_raft.types import Consistency, Status, WaitOutcome, identity_text
 
 if TYPE_CHECKING:
@@ -251,7 +255,7 @@ class Call(Generic[AnswerT, ResultT]):
             return
         if session is not self.session and not session.cluster_identity:
             from rendezvous_raft.client._shards import shard_named_by  # noqa: PLC0415 - rare
-            from rendezvous_raft.shard_map import HOME, shard_of  # noqa: PLC0415
+            from rendezvous_raft.protocol.shard_map import HOME, shard_of  # noqa: PLC0415
 
             shard = shard_named_by(self.request)
             if shard == ANY and self.shard is None:

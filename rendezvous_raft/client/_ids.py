@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from functools import lru_cache
 
-from rendezvous_raft.limits import ID_ALPHABET, ID_BYTES_MAX
+from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
 
 _CROCKFORD = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _TO_DIGITS = _CROCKFORD.encode() * 8

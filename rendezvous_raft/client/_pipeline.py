@@ -42,7 +42,7 @@ from rendezvous_raft.client._errors import (
 from rendezvous_raft.client._event_loop import Scheduler, StreamCall
 from rendezvous_raft.client._policy import Attempt, CallKind
 from rendezvous_raft.errors import DeadlineExceeded, Overloaded, RendezvousError
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
 
 BATCH_CALLS_MAX = BRANCHES_PER_CALL_MAX
 BATCH_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX // 2

@@ -18,7 +18,7 @@ from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.context.session import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
-from rendezvous_raft.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 
 PATIENCE_S = 90.0
 """How long the sender tries. The registrations of the writes end earlier."""

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Self, cast
 import grpc
 from google.protobuf.message import Message
 
-from rendezvous_raft import inputs
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
@@ -52,13 +51,14 @@ from rendezvous_raft.client.arguments import (
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import RequestScope, current_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
-from rendezvous_raft.limits import PAGE_SIZE_MAX
+from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
+from rendezvous_raft.settings import inputs
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rendezvous_raft.shard_map import ShardMap
+    from rendezvous_raft.protocol.shard_map import ShardMap
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 
@@ -1094,7 +1094,7 @@ class Client:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        from rendezvous_raft.shard_map import ShardMap  # noqa: PLC0415 - rarely needed
+        from rendezvous_raft.protocol.shard_map import ShardMap  # noqa: PLC0415 - rarely needed
 
         router = self._routes.sharded()
         request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)

@@ -45,9 +45,9 @@ from rendezvous_raft.errors import (
     RendezvousError,
     Unauthenticated,
 )
-from rendezvous_raft.inputs import parse_list
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX
-from rendezvous_raft.urls import hide_passwords
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.settings.inputs import parse_list
+from rendezvous_raft.settings.urls import hide_passwords
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import ClientTlsFiles, WatchedFiles

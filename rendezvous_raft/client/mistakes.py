@@ -21,7 +21,7 @@ from rendezvous_raft.client.results import (
     WaitResult,
 )
 from rendezvous_raft.errors import UnknownName
-from rendezvous_raft.limits import CLOCK_SKEW_MS_MAX
+from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 
 NAMES_MAX = 1_000
 """Names with a warning and a count. All further ones are counted as `OTHERS`."""

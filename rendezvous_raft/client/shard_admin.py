@@ -21,8 +21,8 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._calls import Call, Method
 from rendezvous_raft.client._policy import CallKind
-from rendezvous_raft.limits import SHARD_ENDPOINTS_MAX
-from rendezvous_raft.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState
+from rendezvous_raft.protocol.limits import SHARD_ENDPOINTS_MAX
+from rendezvous_raft.protocol.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.tls.protection import Protection, refusal_of
 
 POLL_S = 0.2

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.limits import BAGGAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import BAGGAGE_BYTES_MAX
 
 HEADER = "baggage"
 MEMBER = "rendezvous"

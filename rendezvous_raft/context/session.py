@@ -21,7 +21,7 @@ from rendezvous_raft.context.value import (
     too_much,
 )
 from rendezvous_raft.errors import LimitExceeded
-from rendezvous_raft.limits import (
+from rendezvous_raft.protocol.limits import (
     GENERATED_ID,
     StateLimits,
 )

@@ -16,7 +16,7 @@ from rendezvous_raft.core.commands import NewBranch
 from rendezvous_raft.core.evidence import was_closed
 from rendezvous_raft.core.model import Request, State
 from rendezvous_raft.core.results import Reason, Rejected
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, RequestId
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from rendezvous_raft.shard_map import Shard, ShardMap
+from rendezvous_raft.protocol.shard_map import Shard, ShardMap
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

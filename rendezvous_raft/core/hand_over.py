@@ -22,7 +22,7 @@ from rendezvous_raft.core.memory import HASH_BYTES, ExpiredIds
 from rendezvous_raft.core.model import Branch, State
 from rendezvous_raft.core.past import Expiry, IdRange, Past
 from rendezvous_raft.core.shards import Sharding
-from rendezvous_raft.shard_map import shard_of
+from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.types import BranchKind, RequestId
 
 PART_BYTES = 64 * 1024

@@ -123,8 +123,8 @@ from rendezvous_raft.core.results import (
     VersionActivated,
 )
 from rendezvous_raft.core.shards import Refusal, Retired, Sharding
-from rendezvous_raft.limits import StateLimits
-from rendezvous_raft.shard_map import HOME, ShardState
+from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.protocol.shard_map import HOME, ShardState
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rendezvous_raft.core.memory import ExpiredIds
-from rendezvous_raft.limits import ID_BYTES_MAX
-from rendezvous_raft.shard_map import HOME, shard_of
+from rendezvous_raft.protocol.limits import ID_BYTES_MAX
+from rendezvous_raft.protocol.shard_map import HOME, shard_of
 
 ULID_LEN = 26
 HORIZONS_MAX = 10_000

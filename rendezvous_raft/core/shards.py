@@ -9,8 +9,8 @@ import enum
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from rendezvous_raft.limits import SHARDS_MAX
-from rendezvous_raft.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState, shard_of
+from rendezvous_raft.protocol.limits import SHARDS_MAX
+from rendezvous_raft.protocol.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState, shard_of
 
 SHARD_TRANSITIONS: dict[ShardState | None, tuple[ShardState, ...]] = {
     None: (ShardState.JOINING,),

@@ -31,8 +31,8 @@ from rendezvous_raft.core.model import (
 from rendezvous_raft.core.past import Expiry, IdRange, Past
 from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
-from rendezvous_raft.limits import StateLimits
-from rendezvous_raft.shard_map import ShardMap
+from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.protocol.shard_map import ShardMap
 from rendezvous_raft.types import (
     BranchKind,
     Region,

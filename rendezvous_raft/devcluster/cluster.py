@@ -33,7 +33,7 @@ from rendezvous_raft.devcluster.node_process import (
     describe_exit,
     fetch_status,
 )
-from rendezvous_raft.devcluster.stores.dev import DevStore
+from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import (
     LOOPBACK,
     DevNode,
@@ -45,7 +45,7 @@ from rendezvous_raft.devcluster.topology import (
     plan_nodes,
     plan_store,
 )
-from rendezvous_raft.limits import NODE_NAME_PATTERN
+from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole

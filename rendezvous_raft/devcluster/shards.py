@@ -17,7 +17,7 @@ from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import READY_TIMEOUT_S, DevCluster, NodeEvent
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, PORTS_PER_NODE, free_ports
-from rendezvous_raft.shard_map import HOME, ShardState
+from rendezvous_raft.protocol.shard_map import HOME, ShardState
 
 
 @asynccontextmanager

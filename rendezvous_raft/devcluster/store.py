@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
 from rendezvous_raft.devcluster.topology import LOOPBACK
-from rendezvous_raft.listening import close_server
+from rendezvous_raft.system.listening import close_server
 
 ARGUMENTS_MAX = 10_000
 """Arguments of one command."""

@@ -22,7 +22,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from rendezvous_raft.inputs import parse_duration
+from rendezvous_raft.settings.inputs import parse_duration
 
 LOOPBACK = "127.0.0.1"
 PORTS_PER_NODE = 10

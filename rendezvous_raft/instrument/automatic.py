@@ -28,11 +28,11 @@ from pkgutil import resolve_name
 from threading import Lock
 from typing import TYPE_CHECKING, Any, get_type_hints
 
-from rendezvous_raft import inputs
-from rendezvous_raft.datastores import DATASTORES
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import queues
 from rendezvous_raft.instrument.imports import after_import, watch_package
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.datastores import DATASTORES
 
 if TYPE_CHECKING:  # it loads the client, which most processes do not need
     from rendezvous_raft.instrument.instrumentor import Patcher

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from rendezvous_raft import inputs
+from rendezvous_raft.settings import inputs
 from rendezvous_raft.tracking.closes import Closes
 
 if TYPE_CHECKING:  # they load gRPC

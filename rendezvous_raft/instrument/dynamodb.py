@@ -25,8 +25,8 @@ from botocore.exceptions import ClientError
 from rendezvous_raft.client import evidence
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.instrumentor import Hook, Instrumentor, Rule
-from rendezvous_raft.limits import LOCATOR_BYTES_MAX
-from rendezvous_raft.markers import (
+from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
+from rendezvous_raft.protocol.markers import (
     DYNAMODB_BRANCH,
     DYNAMODB_BRANCHES,
     DynamoDbKey,

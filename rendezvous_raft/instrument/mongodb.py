@@ -38,7 +38,7 @@ from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
 from rendezvous_raft.instrument.mongodb_calls import READS, WRITES, Effects, Place
 from rendezvous_raft.instrument.mongodb_markers import Markers, Notes
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
-from rendezvous_raft.markers import BESIDE, MARKER_TABLE
+from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Witness

@@ -13,15 +13,15 @@ from typing import Any
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.errors import OperationFailure, PyMongoError
 
-from rendezvous_raft.limits import GENERATED_ID
-from rendezvous_raft.markers import (
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.limits import GENERATED_ID
+from rendezvous_raft.protocol.markers import (
     MARKER_TABLE,
     MONGODB_BRANCHES,
     MONGODB_HORIZON_ALLOWED,
     MONGODB_INDEX,
     MONGODB_WRITTEN_AT,
 )
-from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.origins import Origin

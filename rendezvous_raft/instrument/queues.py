@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from functools import cache, partial
 from importlib.metadata import distributions
 
-from rendezvous_raft import inputs
 from rendezvous_raft.instrument.imports import after_import
+from rendezvous_raft.settings import inputs
 
 COVERED = {
     "celery": ("celery",),

@@ -52,11 +52,16 @@ from rendezvous_raft.instrument.redis_connection import (
     follow,
 )
 from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
-from rendezvous_raft.markers import (
+from rendezvous_raft.protocol import counters
+from rendezvous_raft.protocol.markers import (
     COUNTED as COUNTED_LOCATOR,
 )
-from rendezvous_raft.markers import MARKER_PREFIX, MARKER_TTL_S, NO_CLUSTER, check_marker_ttl
-from rendezvous_raft.protocol import counters
+from rendezvous_raft.protocol.markers import (
+    MARKER_PREFIX,
+    MARKER_TTL_S,
+    NO_CLUSTER,
+    check_marker_ttl,
+)
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.origins import Origin

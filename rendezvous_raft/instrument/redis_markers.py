@@ -19,8 +19,8 @@ import redis
 
 from rendezvous_raft.instrument.redis_commands import Command, text
 from rendezvous_raft.instrument.redis_connection import Guest
-from rendezvous_raft.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.protocol import counters, horizon
+from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.tracking.origins import Origin
 from rendezvous_raft.tracking.sources import Absence
 from rendezvous_raft.tracking.writes import ServerClock

@@ -25,7 +25,7 @@ from botocore.exceptions import ClientError
 from s3transfer.manager import TransferManager
 
 from rendezvous_raft.instrument.instrumentor import Hook, Instrumentor, Rule
-from rendezvous_raft.markers import S3_MARKER_PREFIX
+from rendezvous_raft.protocol.markers import S3_MARKER_PREFIX
 from rendezvous_raft.shims.branch_list import Pruner, new_entry
 from rendezvous_raft.shims.s3 import (
     INSTEAD_OF_SSE_C,

@@ -30,8 +30,8 @@ from rendezvous_raft.errors import (
     VisibilityUnknown,
 )
 from rendezvous_raft.instrument import cluster
-from rendezvous_raft.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.observations import Finding

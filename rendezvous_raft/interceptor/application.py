@@ -16,9 +16,9 @@ from itertools import islice
 from pathlib import Path
 from typing import IO
 
-from rendezvous_raft.config import Address
-from rendezvous_raft.replicate.settings import ReplicaConfig
-from rendezvous_raft.replicate.workers import Workers
+from rendezvous_raft.interceptor.settings import ReplicaConfig
+from rendezvous_raft.interceptor.workers import Workers
+from rendezvous_raft.settings.addresses import Address
 
 POLL_S = 0.02
 STOP_S = 5.0

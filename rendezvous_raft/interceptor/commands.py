@@ -17,8 +17,8 @@ from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.types import Role, Standing
 
 if TYPE_CHECKING:
-    from rendezvous_raft.consensus import Replicator
-    from rendezvous_raft.replicate.machine import History
+    from rendezvous_raft.interceptor.machine import History
+    from rendezvous_raft.protocol.consensus import Replicator
 
 VERSION = 2
 """The newest version of the commands. It begins with `Activate`, and has all actions after it."""

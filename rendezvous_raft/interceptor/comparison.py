@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rendezvous_raft import errors
-from rendezvous_raft.replicate.commands import PART_BYTES, VERSION, Log, Report, Settle
-from rendezvous_raft.replicate.differences import Kind
-from rendezvous_raft.replicate.digests import (
+from rendezvous_raft.interceptor.commands import PART_BYTES, VERSION, Log, Report, Settle
+from rendezvous_raft.interceptor.differences import Kind
+from rendezvous_raft.interceptor.digests import (
     DIGEST_BYTES,
     UNCHECKED,
     Weight,
@@ -19,9 +19,9 @@ from rendezvous_raft.replicate.digests import (
     digest_of,
     status_of,
 )
-from rendezvous_raft.replicate.machine import is_read
-from rendezvous_raft.replicate.messages import Answer, has_path
-from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
+from rendezvous_raft.interceptor.machine import is_read
+from rendezvous_raft.interceptor.messages import Answer, has_path
+from rendezvous_raft.interceptor.settings import MIB, ReplicaConfig
 
 SETTLE_S = 3.0
 """How long a decision waits for the vote of a replica that may be down."""

@@ -17,10 +17,10 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from rendezvous_raft import errors, syncing
-from rendezvous_raft.replicate import snapshots
-from rendezvous_raft.replicate.application import CANNOT_START, STOP_S, Application, Broken, Stuck
-from rendezvous_raft.replicate.commands import (
+from rendezvous_raft import errors
+from rendezvous_raft.interceptor import snapshots
+from rendezvous_raft.interceptor.application import CANNOT_START, STOP_S, Application, Broken, Stuck
+from rendezvous_raft.interceptor.commands import (
     VERSION,
     Crash,
     Heal,
@@ -29,17 +29,17 @@ from rendezvous_raft.replicate.commands import (
     Reset,
     Snapshot,
 )
-from rendezvous_raft.replicate.comparison import Comparison
-from rendezvous_raft.replicate.differences import (
+from rendezvous_raft.interceptor.comparison import Comparison
+from rendezvous_raft.interceptor.differences import (
     SAMPLE_BYTES,
     Differences,
     Kind,
     Sample,
     request_line,
 )
-from rendezvous_raft.replicate.digests import NO_ANSWER, UNCHECKED, conflict
-from rendezvous_raft.replicate.machine import Request, is_read
-from rendezvous_raft.replicate.messages import (
+from rendezvous_raft.interceptor.digests import NO_ANSWER, UNCHECKED, conflict
+from rendezvous_raft.interceptor.machine import Request, is_read
+from rendezvous_raft.interceptor.messages import (
     Answer,
     Refusal,
     Spare,
@@ -48,7 +48,8 @@ from rendezvous_raft.replicate.messages import (
     stamped,
     unconditional,
 )
-from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
+from rendezvous_raft.interceptor.settings import MIB, ReplicaConfig
+from rendezvous_raft.system import syncing
 
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger

@@ -23,7 +23,7 @@ from rendezvous_raft.devcluster.node_process import (
     fetch_readiness,
     fetch_status,
 )
-from rendezvous_raft.replicate.application import CANNOT_START, located, reserve_port
+from rendezvous_raft.interceptor.application import CANNOT_START, located, reserve_port
 
 HOST = "127.0.0.1"
 START_S_MAX = 3_600.0

@@ -15,13 +15,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from rendezvous_raft.replicate.digests import NO_ANSWER, status_of
+from rendezvous_raft.interceptor.digests import NO_ANSWER, status_of
 
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
+    from rendezvous_raft.interceptor.commands import Log
     from rendezvous_raft.observability.metrics import ReplicaMetrics
-    from rendezvous_raft.replicate.commands import Log
 
 FILE_NAME = "differences.json"
 """In the data directory. `/statusz` has only the counts, because anybody may read that page."""

@@ -11,11 +11,8 @@ from functools import partial
 from pathlib import Path
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import ROWS_AT_ONCE, rest
-from rendezvous_raft.node.member import ClusterMember
-from rendezvous_raft.observability.metrics import ReplicaMetrics
-from rendezvous_raft.replicate.application import Application
-from rendezvous_raft.replicate.commands import (
+from rendezvous_raft.interceptor.application import Application
+from rendezvous_raft.interceptor.commands import (
     TIMEOUT_S,
     Command,
     Log,
@@ -24,12 +21,15 @@ from rendezvous_raft.replicate.commands import (
     Skip,
     packed,
 )
-from rendezvous_raft.replicate.delivery import REPORT_S, TICK_S, Delivery
-from rendezvous_raft.replicate.differences import Differences, write_whole
-from rendezvous_raft.replicate.machine import KIND, History
-from rendezvous_raft.replicate.proxy import Proxy
-from rendezvous_raft.replicate.relay import Relay
-from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
+from rendezvous_raft.interceptor.delivery import REPORT_S, TICK_S, Delivery
+from rendezvous_raft.interceptor.differences import Differences, write_whole
+from rendezvous_raft.interceptor.machine import KIND, History
+from rendezvous_raft.interceptor.proxy import Proxy
+from rendezvous_raft.interceptor.relay import Relay
+from rendezvous_raft.interceptor.settings import MIB, ReplicaConfig
+from rendezvous_raft.node.member import ClusterMember
+from rendezvous_raft.observability.metrics import ReplicaMetrics
+from rendezvous_raft.protocol.consensus import ROWS_AT_ONCE, rest
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.server.build import MemberParts, build_member
 from rendezvous_raft.server.main import run_node

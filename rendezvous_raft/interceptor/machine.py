@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from rendezvous_raft.replicate import commands
-from rendezvous_raft.replicate.commands import (
+from rendezvous_raft.interceptor import commands
+from rendezvous_raft.interceptor.commands import (
     VERSION,
     Activate,
     Ask,
@@ -34,7 +34,7 @@ from rendezvous_raft.replicate.commands import (
     Skip,
     Snapshot,
 )
-from rendezvous_raft.replicate.digests import (
+from rendezvous_raft.interceptor.digests import (
     DIGEST_BYTES,
     NO_ANSWER,
     UNCHECKED,

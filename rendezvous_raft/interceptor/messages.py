@@ -21,7 +21,7 @@ from aiohttp import ClientError, StreamReader
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
 
-from rendezvous_raft.config import Address
+from rendezvous_raft.settings.addresses import Address
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """An answer is in memory as a whole, because its digest and its key need it."""

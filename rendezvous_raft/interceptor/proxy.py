@@ -14,10 +14,8 @@ from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, web
 from aiohttp.http import HttpProcessingError, RawRequestMessage
 
 from rendezvous_raft import errors
-from rendezvous_raft.config import Address
-from rendezvous_raft.listening import close_server
-from rendezvous_raft.replicate.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
-from rendezvous_raft.replicate.messages import (
+from rendezvous_raft.interceptor.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
+from rendezvous_raft.interceptor.messages import (
     HEADERS_MAX,
     LINE_BYTES_MAX,
     Answer,
@@ -27,13 +25,15 @@ from rendezvous_raft.replicate.messages import (
     with_client,
 )
 from rendezvous_raft.server.api.http import listen
+from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.system.listening import close_server
 
 if TYPE_CHECKING:
     from aiohttp.abc import AbstractStreamWriter
 
-    from rendezvous_raft.replicate.delivery import Delivery
-    from rendezvous_raft.replicate.relay import Relay
-    from rendezvous_raft.replicate.settings import ReplicaConfig
+    from rendezvous_raft.interceptor.delivery import Delivery
+    from rendezvous_raft.interceptor.relay import Relay
+    from rendezvous_raft.interceptor.settings import ReplicaConfig
 
 READS = frozenset(("GET", "HEAD", "OPTIONS"))
 REQUESTS_MAX = 4_096

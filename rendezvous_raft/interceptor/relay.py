@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from rendezvous_raft import errors
-from rendezvous_raft.replicate.commands import (
+from rendezvous_raft.interceptor.commands import (
     PART_BYTES,
     Ask,
     Log,
@@ -26,12 +26,12 @@ from rendezvous_raft.replicate.commands import (
     Tell,
     packed,
 )
-from rendezvous_raft.replicate.differences import Sample
-from rendezvous_raft.replicate.messages import Answer
+from rendezvous_raft.interceptor.differences import Sample
+from rendezvous_raft.interceptor.messages import Answer
 
 if TYPE_CHECKING:
-    from rendezvous_raft.replicate.delivery import Delivery
-    from rendezvous_raft.replicate.settings import ReplicaConfig
+    from rendezvous_raft.interceptor.delivery import Delivery
+    from rendezvous_raft.interceptor.settings import ReplicaConfig
 
 CALL_S = 0.25
 """Time between two roll calls of a replica that forwards."""

@@ -7,14 +7,8 @@ from typing import Annotated, Literal, Self
 
 from pydantic import DirectoryPath, Field, model_validator
 
-from rendezvous_raft.config import (
-    Address,
-    BindAddress,
-    DialAddress,
-    Name,
-    NodeConfig,
-    matching,
-)
+from rendezvous_raft.settings.addresses import Address, BindAddress, DialAddress, Name, matching
+from rendezvous_raft.settings.node import NodeConfig
 
 MIB = 1024 * 1024
 UrlPath = Annotated[str, matching(r"/[!-~]*", "a path that begins with /, without spaces")]

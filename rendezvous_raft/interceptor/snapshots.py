@@ -17,10 +17,10 @@ from typing import IO
 
 import msgpack
 
-from rendezvous_raft.replicate.application import Application, Stuck
-from rendezvous_raft.replicate.commands import PART_BYTES, packed
-from rendezvous_raft.replicate.messages import Answer
-from rendezvous_raft.replicate.settings import MIB, ReplicaConfig
+from rendezvous_raft.interceptor.application import Application, Stuck
+from rendezvous_raft.interceptor.commands import PART_BYTES, packed
+from rendezvous_raft.interceptor.messages import Answer
+from rendezvous_raft.interceptor.settings import MIB, ReplicaConfig
 
 ANSWERS_BYTES_MAX = 64 * MIB
 """Memory for the answers to requests with a key. Beyond it, the oldest leave; their keys stay."""

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from rendezvous_raft.replicate.dev import DevReplica
-from rendezvous_raft.replicate.differences import EXAMPLES_MAX, FILE_NAME, Example, Kind
+from rendezvous_raft.interceptor.dev import DevReplica
+from rendezvous_raft.interceptor.differences import EXAMPLES_MAX, FILE_NAME, Example, Kind
 
 COMPLETE_S = 5.0
 """How long the verdict waits for the comparison of the last answers."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from rendezvous_raft.config import Address
+from rendezvous_raft.settings.addresses import Address
 
 PROBES = 3
 """A server that forks for each of these connections has no worker."""

@@ -1,1 +1,1 @@
-"""Shows and measures what Rendezvous does for an application: the demo and the benchmark."""
+"""The demo and the benchmarks, with their datastores. The product never imports it."""

@@ -16,16 +16,16 @@ from typing import Any
 
 from botocore.exceptions import BotoCoreError, ClientError
 
-from rendezvous_raft.bench.channels import (
+from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.channels import (
     READ_TIMEOUT_MS,
     STREAM,
     ChannelError,
     Notification,
     ServerChannel,
 )
-from rendezvous_raft.devcluster.stores.dynamodb import AWS_REGIONS, ItemStream, connect
-from rendezvous_raft.devcluster.stores.process import find_program
-from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.stores.dynamodb import AWS_REGIONS, ItemStream, connect
+from rendezvous_raft.lab.stores.process import find_program
 from rendezvous_raft.propagation import context_fields, message_attributes
 
 MESSAGES_MAX = 10

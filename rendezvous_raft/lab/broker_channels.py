@@ -16,11 +16,11 @@ import stompman
 from aio_pika.abc import AbstractIncomingMessage
 from aio_pika.exceptions import CONNECTION_EXCEPTIONS
 
-from rendezvous_raft.bench.channels import STREAM, ChannelError, Notification, ServerChannel
 from rendezvous_raft.devcluster.delay_link import DelayLink
-from rendezvous_raft.devcluster.stores.geo import POSTS_MAX, GeoStoreError
-from rendezvous_raft.devcluster.stores.process import find_program
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.channels import STREAM, ChannelError, Notification, ServerChannel
+from rendezvous_raft.lab.stores.geo import POSTS_MAX, GeoStoreError
+from rendezvous_raft.lab.stores.process import find_program
 from rendezvous_raft.propagation import context_fields, context_headers
 
 LINK_TIMEOUT_S = 30.0

@@ -17,9 +17,14 @@ from typing import Any
 import grpc
 import uvloop
 
-from rendezvous_raft.bench.etcd import etcd_cluster, put_with_h2load
-from rendezvous_raft.bench.load import LoadProcess, Tally, drive, load_process
-from rendezvous_raft.bench.local_cluster import (
+from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
+from rendezvous_raft.client import AsyncClient, BranchSpec
+from rendezvous_raft.client.results import RegisterBranchResult
+from rendezvous_raft.devcluster.cluster import DevCluster
+from rendezvous_raft.devcluster.node_process import NodeProcess
+from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.etcd import etcd_cluster, put_with_h2load
+from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
     SERVICE,
@@ -30,12 +35,7 @@ from rendezvous_raft.bench.local_cluster import (
     total,
     until,
 )
-from rendezvous_raft.bench.report import Panel, Report, Row, ratio
-from rendezvous_raft.client import AsyncClient, BranchSpec
-from rendezvous_raft.client.results import RegisterBranchResult
-from rendezvous_raft.devcluster.cluster import DevCluster
-from rendezvous_raft.devcluster.node_process import NodeProcess
-from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.report import Panel, Report, Row, ratio
 
 Announce = Callable[[str], None]
 """Tells the user what is being measured now."""

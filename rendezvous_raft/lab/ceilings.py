@@ -17,9 +17,13 @@ import redis.asyncio
 import uvloop
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.bench.capacity import Announce, Caller
-from rendezvous_raft.bench.load import LoadProcess, Tally, drive, load_process
-from rendezvous_raft.bench.local_cluster import (
+from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
+from rendezvous_raft.admin.scaling.ceilings import UNITS, Ceilings
+from rendezvous_raft.client import AsyncClient, CloseSpec
+from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
+from rendezvous_raft.devcluster.shards import running_gateway
+from rendezvous_raft.lab.capacity import Announce, Caller
+from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
     SERVICE,
@@ -27,12 +31,8 @@ from rendezvous_raft.bench.local_cluster import (
     local_cluster,
     until,
 )
-from rendezvous_raft.bench.report import Panel, Report, ratio
-from rendezvous_raft.client import AsyncClient, CloseSpec
-from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
-from rendezvous_raft.devcluster.shards import running_gateway
-from rendezvous_raft.devcluster.stores.redis import RedisServer
-from rendezvous_raft.scaling.ceilings import UNITS, Ceilings
+from rendezvous_raft.lab.report import Panel, Report, ratio
+from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.shims.redis import AsyncRedisShim
 
 POSTS_PER_BATCH = 100

@@ -27,10 +27,10 @@ from typing import Any, Protocol
 from redis.exceptions import RedisError
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
-from rendezvous_raft.devcluster.stores.geo import POSTS_MAX
-from rendezvous_raft.devcluster.stores.process import StoreProcess, accepts_connections
-from rendezvous_raft.devcluster.stores.redis import RedisStore, connect
 from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.stores.geo import POSTS_MAX
+from rendezvous_raft.lab.stores.process import StoreProcess, accepts_connections
+from rendezvous_raft.lab.stores.redis import RedisStore, connect
 from rendezvous_raft.propagation import context_fields, context_headers
 
 CHANNELS = ("queue", "redis-stream", "rabbitmq", "mq", "sns", "dynamodb-stream")
@@ -107,12 +107,12 @@ def make_channel(
         case "redis-stream":
             return RedisStreamChannel(directory, one_way_s=one_way_s, regions=regions)
         case "rabbitmq" | "mq":
-            from rendezvous_raft.bench import broker_channels as brokers  # noqa: PLC0415 - an extra
+            from rendezvous_raft.lab import broker_channels as brokers  # noqa: PLC0415 - an extra
 
             kind = brokers.RabbitMqChannel if name == "rabbitmq" else brokers.ActiveMqChannel
             return kind(directory, one_way_s=one_way_s)
         case "sns" | "dynamodb-stream":
-            from rendezvous_raft.bench import aws_channels as aws  # noqa: PLC0415 - an extra
+            from rendezvous_raft.lab import aws_channels as aws  # noqa: PLC0415 - an extra
 
             return (aws.SnsChannel if name == "sns" else aws.DynamoDbStreamChannel)(
                 directory, one_way_s=one_way_s

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rendezvous_raft.bench.demo_report import DemoReport, DemoSettings
-from rendezvous_raft.bench.trial import Mode, Progress, Trial
-from rendezvous_raft.bench.workload import Load
 from rendezvous_raft.devcluster.cluster import NodeEvent
-from rendezvous_raft.devcluster.stores.geo import POSTS_MAX
+from rendezvous_raft.lab.demo_report import DemoReport, DemoSettings
+from rendezvous_raft.lab.stores.geo import POSTS_MAX
+from rendezvous_raft.lab.trial import Mode, Progress, Trial
+from rendezvous_raft.lab.workload import Load
 
 WARM_UP_S = 2.5
 WARM_UP_RATE_PER_S = 50.0

@@ -8,15 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.bench.traces import (
-    PostTrace,
-    RunReport,
-    RunSummary,
-    cumulative,
-    find_problems,
-)
-from rendezvous_raft.bench.trial import TrialSettings
 from rendezvous_raft.devcluster.cluster import NodeEvent
+from rendezvous_raft.lab.traces import PostTrace, RunReport, RunSummary, cumulative, find_problems
+from rendezvous_raft.lab.trial import TrialSettings
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

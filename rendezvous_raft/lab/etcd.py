@@ -15,14 +15,14 @@ from typing import Any
 import grpc
 from google.protobuf import descriptor_pb2, message_factory
 
-from rendezvous_raft.bench.load import Tally
-from rendezvous_raft.bench.local_cluster import PATIENCE_S, metrics_of, total, until
-from rendezvous_raft.devcluster.stores.process import (
+from rendezvous_raft.admin.load import Tally
+from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.local_cluster import PATIENCE_S, metrics_of, total, until
+from rendezvous_raft.lab.stores.process import (
     StoreProcess,
     accepts_connections,
     find_program,
 )
-from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 
 OPERATIONS_MAX = 1_000
 """Operations in one transaction."""

@@ -28,9 +28,16 @@ from typing import Any, Literal
 import redis
 import redis.asyncio
 
-from rendezvous_raft.bench.etcd import OPERATIONS_MAX, EtcdClient, etcd_cluster
-from rendezvous_raft.bench.load import LoadProcess, Tally, drive, load_process
-from rendezvous_raft.bench.local_cluster import (
+from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
+from rendezvous_raft.client import AsyncClient, Client
+from rendezvous_raft.context import RendezvousContext, use_context, use_session
+from rendezvous_raft.devcluster.cluster import MonitorSettings
+from rendezvous_raft.devcluster.shards import running_shards
+from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.lab.etcd import OPERATIONS_MAX, EtcdClient, etcd_cluster
+from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
     SERVICE,
@@ -40,15 +47,8 @@ from rendezvous_raft.bench.local_cluster import (
     total,
     until,
 )
-from rendezvous_raft.bench.report import Panel, Report, ratio
-from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.context import RendezvousContext, use_context, use_session
-from rendezvous_raft.devcluster.cluster import MonitorSettings
-from rendezvous_raft.devcluster.shards import running_shards
-from rendezvous_raft.devcluster.stores.redis import RedisServer, connect
-from rendezvous_raft.devcluster.topology import LOOPBACK
-from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.lab.report import Panel, Report, ratio
+from rendezvous_raft.lab.stores.redis import RedisServer, connect
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole

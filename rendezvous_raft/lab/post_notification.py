@@ -22,20 +22,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from rendezvous_raft.bench.traces import (
+from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.devcluster.cluster import DevCluster, NodeEvent
+from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
+from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.lab.stores.geo import GeoStoreError, LinkedStore
+from rendezvous_raft.lab.traces import (
     RunReport,
     find_problems,
     find_protection_problems,
     find_threshold,
 )
-from rendezvous_raft.bench.trial import STANDALONE_DATASTORES, Mode, Progress, Trial, TrialSettings
-from rendezvous_raft.bench.workload import SERVICE, Coordination, Load, Request
-from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.devcluster.cluster import DevCluster, NodeEvent
-from rendezvous_raft.devcluster.node_process import NodeFailed, fetch_status
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, LinkedStore
-from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.installation import install_command
+from rendezvous_raft.lab.trial import STANDALONE_DATASTORES, Mode, Progress, Trial, TrialSettings
+from rendezvous_raft.lab.workload import SERVICE, Coordination, Load, Request
+from rendezvous_raft.system.installation import install_command
 
 OVERWRITES_SHARE = 10
 """One pair of overwriting requests for this many posts."""

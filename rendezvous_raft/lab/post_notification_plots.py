@@ -8,17 +8,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.bench.channels import CHANNELS
-from rendezvous_raft.bench.demo_report import NEUTRAL_COLOR, WITH_COLOR, WITHOUT_COLOR
-from rendezvous_raft.bench.post_notification import CombinationReport
-from rendezvous_raft.bench.post_notification_report import (
+from rendezvous_raft.lab.channels import CHANNELS
+from rendezvous_raft.lab.demo_report import NEUTRAL_COLOR, WITH_COLOR, WITHOUT_COLOR
+from rendezvous_raft.lab.post_notification import CombinationReport
+from rendezvous_raft.lab.post_notification_report import (
     SYSTEMS,
     label,
     storage_overhead,
     why_missing,
 )
-from rendezvous_raft.bench.traces import RunReport, cumulative
-from rendezvous_raft.bench.trial import Mode
+from rendezvous_raft.lab.traces import RunReport, cumulative
+from rendezvous_raft.lab.trial import Mode
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

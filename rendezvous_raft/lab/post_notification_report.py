@@ -23,22 +23,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rendezvous_raft.bench.post_notification import (
+from rendezvous_raft.admin.figures import Distribution
+from rendezvous_raft.devcluster.cluster import NodeChange, NodeEvent
+from rendezvous_raft.lab.post_notification import (
     BenchmarkSettings,
     CombinationReport,
     Overwrites,
     SweepStep,
 )
-from rendezvous_raft.bench.run_files import load_traces, save_run
-from rendezvous_raft.bench.traces import (
-    Distribution,
-    PostTrace,
-    RunReport,
-    RunSummary,
-    summarize,
-)
-from rendezvous_raft.bench.trial import Mode
-from rendezvous_raft.devcluster.cluster import NodeChange, NodeEvent
+from rendezvous_raft.lab.run_files import load_traces, save_run
+from rendezvous_raft.lab.traces import PostTrace, RunReport, RunSummary, summarize
+from rendezvous_raft.lab.trial import Mode
 
 _T = TypeVar("_T")
 

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from rendezvous_raft.admin.figures import cell, for_json
+
 Row = Mapping[str, Any]
 HEADINGS = {
     "per_s": "per second",
@@ -84,24 +86,6 @@ def ratio(ours: float, theirs: float) -> float:
 def heading(key: str) -> str:
     """Returns the name of a field for people."""
     return HEADINGS.get(key, key.replace("_", " "))
-
-
-def cell(value: object) -> str:
-    """Returns a field for people: about three digits, and nothing for a missing figure."""
-    if isinstance(value, float) and not math.isnan(value):
-        return f"{value:.{0 if abs(value) >= 100 else 1 if abs(value) >= 10 else 2}f}"
-    return "" if value is None or isinstance(value, float) else str(value)
-
-
-def for_json(row: Row) -> dict[str, object]:
-    """Rounds the figures of a row, and replaces those that are not a number by None."""
-
-    def convert(value: object) -> object:
-        if isinstance(value, float):
-            return None if math.isnan(value) else round(value, 4)
-        return for_json(value) if isinstance(value, Mapping) else value
-
-    return {key: convert(value) for key, value in row.items()}
 
 
 def _draw_bars(axes: Any, panel: Panel) -> None:

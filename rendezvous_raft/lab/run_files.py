@@ -17,9 +17,10 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from rendezvous_raft.bench.post_notification import BenchmarkSettings
-from rendezvous_raft.bench.traces import PostTrace, RunReport, percentile
-from rendezvous_raft.bench.trial import Mode
+from rendezvous_raft.admin.figures import percentile
+from rendezvous_raft.lab.post_notification import BenchmarkSettings
+from rendezvous_raft.lab.traces import PostTrace, RunReport
+from rendezvous_raft.lab.trial import Mode
 
 DATASTORE_ALIASES = {"cache": "redis", "dynamo": "dynamodb"}
 CHANNEL_ALIASES = {"dynamo": "dynamodb-stream"}

@@ -15,17 +15,17 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, cast
 
-from rendezvous_raft.bench.workload import Coordination, ReaderWait, Reading, Request, first_answer
 from rendezvous_raft.context import RendezvousContext, use_context, use_session
-from rendezvous_raft.datastores import DATASTORES
-from rendezvous_raft.devcluster.stores.geo import GeoStore, GeoStoreError
-from rendezvous_raft.devcluster.stores.redis import RedisStore, post_key
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
+from rendezvous_raft.lab.stores.redis import RedisStore, post_key
+from rendezvous_raft.lab.workload import Coordination, ReaderWait, Reading, Request, first_answer
 from rendezvous_raft.monitor.ports import ProbeError
+from rendezvous_raft.settings.datastores import DATASTORES
 
 if TYPE_CHECKING:  # they load the drivers for SQL
-    from rendezvous_raft.devcluster.stores.sql import SqlStore
+    from rendezvous_raft.lab.stores.sql import SqlStore
     from rendezvous_raft.monitor.probes.sql import SqlServer
 
 SERVICE = "stored-posts"

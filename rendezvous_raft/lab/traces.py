@@ -10,6 +10,8 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from rendezvous_raft.admin.figures import Distribution
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostTrace:
@@ -63,51 +65,6 @@ class PostTrace:
     def added_s(self) -> float:
         """Extra wait after both post and notification had arrived. Can be negative."""
         return self.released_at_s - max(self.notified_at_s, self.visible_at_s)
-
-
-@dataclass(frozen=True, slots=True)
-class Distribution:
-    """Key figures of a series, in the unit of the series. Negative values are kept."""
-
-    count: int
-    mean: float
-    p50: float
-    p95: float
-    p99: float
-    lowest: float
-    highest: float
-
-    @classmethod
-    def of(cls, values: Iterable[float]) -> Distribution | None:
-        """Returns the distribution of a series, None for an empty series."""
-        ordered = sorted(values)
-        if not ordered:
-            return None
-        return cls(
-            count=len(ordered),
-            mean=math.fsum(ordered) / len(ordered),
-            p50=percentile(ordered, 0.50),
-            p95=percentile(ordered, 0.95),
-            p99=percentile(ordered, 0.99),
-            lowest=ordered[0],
-            highest=ordered[-1],
-        )
-
-
-def percentile(ordered: Sequence[float], fraction: float) -> float:
-    """Returns the value below which `fraction` of an ascending series lies, interpolated.
-
-    Raises:
-        ValueError: The series is empty, or the fraction is not between 0 and 1.
-    """
-    if not ordered:
-        raise ValueError("an empty series has no percentile")
-    if not 0 <= fraction <= 1:
-        raise ValueError(f"fraction {fraction} is not between 0 and 1")
-    position = fraction * (len(ordered) - 1)
-    below = math.floor(position)
-    above = min(below + 1, len(ordered) - 1)
-    return ordered[below] + (ordered[above] - ordered[below]) * (position - below)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

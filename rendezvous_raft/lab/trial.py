@@ -26,18 +26,6 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Protocol, Self
 
-from rendezvous_raft import datastores
-from rendezvous_raft.bench.channels import Channel, make_channel
-from rendezvous_raft.bench.standalone import instrumented
-from rendezvous_raft.bench.traces import RunReport, summarize
-from rendezvous_raft.bench.workload import (
-    SERVICE,
-    Coordination,
-    Load,
-    NoCoordination,
-    RendezvousCoordination,
-    Workload,
-)
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.results import ClusterDescription
 from rendezvous_raft.devcluster.cluster import (
@@ -46,18 +34,30 @@ from rendezvous_raft.devcluster.cluster import (
     MonitorSettings,
     NodeEvent,
 )
-from rendezvous_raft.devcluster.stores.embedded import (
+from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
+from rendezvous_raft.errors import NoLeader, NotReady, RendezvousError
+from rendezvous_raft.lab.channels import Channel, make_channel
+from rendezvous_raft.lab.standalone import instrumented
+from rendezvous_raft.lab.stores.embedded import (
     EmbeddedStore,
     ReplicationLag,
     ReplicationOrder,
 )
-from rendezvous_raft.devcluster.stores.geo import GeoStore
-from rendezvous_raft.devcluster.stores.reusable import ReusableStore
-from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
-from rendezvous_raft.errors import NoLeader, NotReady, RendezvousError
+from rendezvous_raft.lab.stores.geo import GeoStore
+from rendezvous_raft.lab.stores.reusable import ReusableStore
+from rendezvous_raft.lab.traces import RunReport, summarize
+from rendezvous_raft.lab.workload import (
+    SERVICE,
+    Coordination,
+    Load,
+    NoCoordination,
+    RendezvousCoordination,
+    Workload,
+)
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.sdk import SdkMetadataService
+from rendezvous_raft.settings import datastores
 from rendezvous_raft.types import Region, Service
 
 LINKED_DATASTORES = tuple(kind for kind, one in datastores.DATASTORES.items() if one.dev_store)

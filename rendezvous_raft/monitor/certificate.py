@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from rendezvous_raft.inputs import expand_path
-from rendezvous_raft.installation import install_command
+from rendezvous_raft.settings.inputs import expand_path
+from rendezvous_raft.system.installation import install_command
 from rendezvous_raft.tls.expiry import CertificateExpiry, ExpiryLog
 
 if TYPE_CHECKING:

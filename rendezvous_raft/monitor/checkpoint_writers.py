@@ -12,9 +12,9 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Protocol
 
-from rendezvous_raft import markers
 from rendezvous_raft.monitor.ports import ProbeMisconfigured
 from rendezvous_raft.monitor.primaries import MongoDbPrimary, MysqlPrimary, PostgresPrimary
+from rendezvous_raft.protocol import markers
 
 if TYPE_CHECKING:
     from rendezvous_raft.monitor.primaries import SqlPrimary

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 import structlog
 
 from rendezvous_raft.errors import DeadlineExceeded, Overloaded, Unavailable
-from rendezvous_raft.markers import CHECKPOINT_PREFIX
 from rendezvous_raft.monitor.pacing import Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
+from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
+from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.types import BranchId
-from rendezvous_raft.urls import hide_passwords
 
 if TYPE_CHECKING:
     from rendezvous_raft.monitor.checkpoint_writers import CheckpointWriter

@@ -21,9 +21,9 @@ from typing import Protocol
 
 import structlog
 
-from rendezvous_raft.markers import CHECKPOINT_PREFIX
 from rendezvous_raft.monitor.pacing import Backoff, raise_if_cancelled
 from rendezvous_raft.monitor.ports import FollowingProbe, MonitorObserver, ProbeError
+from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
 from rendezvous_raft.types import BranchId, Service
 
 REPORTS_MAX = 20_000

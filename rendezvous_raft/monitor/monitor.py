@@ -20,7 +20,6 @@ from random import Random
 import structlog
 
 from rendezvous_raft.errors import LimitExceeded
-from rendezvous_raft.limits import PENDING_MAX
 from rendezvous_raft.monitor.closer import Closer, CloseVerdict
 from rendezvous_raft.monitor.feeds import Feeds, FeedStatus
 from rendezvous_raft.monitor.pacing import TokenRate
@@ -41,6 +40,7 @@ from rendezvous_raft.monitor.prober import Prober
 from rendezvous_raft.monitor.schedule import INTERVAL_MAX_S, Schedule
 from rendezvous_raft.monitor.shards import ALL, Shards
 from rendezvous_raft.monitor.subscriber import Subscriber
+from rendezvous_raft.protocol.limits import PENDING_MAX
 from rendezvous_raft.types import BranchId, RequestId
 
 FLUSH_S = 5.0

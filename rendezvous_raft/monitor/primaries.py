@@ -16,12 +16,12 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rendezvous_raft import markers
-from rendezvous_raft.datastores import DATASTORES
-from rendezvous_raft.markers import Layout
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes import sql
-from rendezvous_raft.urls import redis_error_text
+from rendezvous_raft.protocol import markers
+from rendezvous_raft.protocol.markers import Layout
+from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.urls import redis_error_text
 
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient

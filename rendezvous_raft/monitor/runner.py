@@ -17,9 +17,6 @@ from typing import Any
 import structlog
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.config import Address, ConfigError
-from rendezvous_raft.host_names import HostNames
-from rendezvous_raft.installation import install_command
 from rendezvous_raft.monitor.certificate import MonitorCertificates
 from rendezvous_raft.monitor.checkpoint_writers import WRITERS
 from rendezvous_raft.monitor.checkpoints import Checkpoints
@@ -33,7 +30,11 @@ from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.observability.output import queue_output
 from rendezvous_raft.observability.systemd import SystemdNotifier
-from rendezvous_raft.urls import hide_passwords
+from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.settings.loader import ConfigError
+from rendezvous_raft.settings.urls import hide_passwords
+from rendezvous_raft.system.host_names import HostNames
+from rendezvous_raft.system.installation import install_command
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 NAMES_MAX = 1_000

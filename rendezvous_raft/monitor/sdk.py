@@ -23,7 +23,7 @@ from rendezvous_raft.monitor.ports import (
     ListEnded,
     Selection,
 )
-from rendezvous_raft.shard_map import ShardMap
+from rendezvous_raft.protocol.shard_map import ShardMap
 from rendezvous_raft.types import BranchId, RequestId, Revision, Tag
 
 MAP_TIMEOUT_S = 10.0

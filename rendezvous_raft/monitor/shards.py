@@ -15,7 +15,7 @@ from typing import Protocol
 from rendezvous_raft.monitor.closer import Closer
 from rendezvous_raft.monitor.ports import BranchOpened, MetadataService, Selection, ShardedService
 from rendezvous_raft.monitor.subscriber import Subscriber
-from rendezvous_raft.shard_map import HOME, is_generated, shard_of
+from rendezvous_raft.protocol.shard_map import HOME, is_generated, shard_of
 
 MAP_INTERVAL_S = 2.0
 """How often a monitor asks for the shards. A new one waits for its subscription."""

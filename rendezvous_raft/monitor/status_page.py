@@ -11,7 +11,6 @@ from dataclasses import dataclass
 
 from aiohttp import web
 
-from rendezvous_raft.config import Address
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable, UnknownName
 from rendezvous_raft.monitor.certificate import MonitorCertificates
 from rendezvous_raft.monitor.checkpoints import Checkpoints
@@ -20,6 +19,7 @@ from rendezvous_raft.monitor.monitor import Monitor, MonitorStatistics
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.observability.metrics import CONTENT_TYPE, MetricsRegistry
 from rendezvous_raft.protocol.hooks import BACKLOG, HEADER_BYTES_MAX, LINE_BYTES_MAX, HookQuery
+from rendezvous_raft.settings.addresses import Address
 
 PENDING_SHOWN_MAX = 1_000
 """Largest number of pending branches that /statusz lists, for all monitors together (M13)."""

@@ -11,11 +11,11 @@ from typing import Any
 from rendezvous_raft import errors
 from rendezvous_raft.core.evidence import Doubt
 from rendezvous_raft.core.shards import owns, retired_of
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.absence import doubt_error
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import NodeObserver, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
 MESSAGES_PER_TURN_MAX = 32

@@ -14,11 +14,11 @@ from rendezvous_raft import errors
 from rendezvous_raft.core import evidence, queries
 from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.model import Branch, HiddenBranches, Request, State
-from rendezvous_raft.limits import OPEN_BRANCHES_SHOWN_MAX
 from rendezvous_raft.node import absence
 from rendezvous_raft.node.calls import CloseGuard, OpenBranch, WaitAnswer, WaitQuery
 from rendezvous_raft.node.leases import Lease
 from rendezvous_raft.node.ports import Replicator
+from rendezvous_raft.protocol.limits import OPEN_BRANCHES_SHOWN_MAX
 from rendezvous_raft.types import (
     BranchId,
     LeaseId,

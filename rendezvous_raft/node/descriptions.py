@@ -14,7 +14,6 @@ from itertools import islice
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.model import Branch, Request, State, WaitLease
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.absence import Caller, doubt_error, doubt_of_caller, find_request
 from rendezvous_raft.node.calls import (
     BlockedWait,
@@ -28,6 +27,7 @@ from rendezvous_raft.node.conditions import EarlyReleases, Waiter
 from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.ports import Clock, Replicator
 from rendezvous_raft.node.subscriptions import Subscriptions
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import (
     ALL_REGIONS,
     BranchId,

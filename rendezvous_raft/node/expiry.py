@@ -13,9 +13,9 @@ from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Command, EvictRequests, ExpireRequests
 from rendezvous_raft.core.model import BRANCH_BYTES, REQUEST_BYTES, State
 from rendezvous_raft.core.results import RequestsExpired
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.ports import PARKED_REPORTED_MAX, IdSource, Replicator
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import RequestId
 
 CROWDED = 0.75

@@ -28,10 +28,10 @@ from rendezvous_raft.core.commands import (
 )
 from rendezvous_raft.core.model import GroupKey
 from rendezvous_raft.core.results import Applied, Rejected
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import SubscriptionKey
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.rejections import rejection_error
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, SubscriberId, Tag
 
 RENEWALS_PER_TTL = 3

@@ -25,7 +25,6 @@ from rendezvous_raft.core.commands import (
     Pulse,
 )
 from rendezvous_raft.core.queries import remembers_from
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.expiry import Expiry
 from rendezvous_raft.node.groups import GroupKeeper
 from rendezvous_raft.node.leases import LeaseKeeper
@@ -38,6 +37,7 @@ from rendezvous_raft.node.ports import (
     IdSource,
     Replicator,
 )
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import NodeName, Revision, Role, identity_text
 
 

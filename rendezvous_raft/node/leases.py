@@ -15,8 +15,8 @@ import asyncio
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import BeginWait, EndWait, Scope
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import LeaseId, RequestId
 
 RENEWALS_PER_TTL = 3

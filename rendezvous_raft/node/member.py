@@ -8,11 +8,17 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import Clock, ClusterStatus, Replicator, SnapshotInfo, SnapshotPart
 from rendezvous_raft.core.model import GroupKey
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MembershipChange
 from rendezvous_raft.node.ports import IdSource
+from rendezvous_raft.protocol.consensus import (
+    Clock,
+    ClusterStatus,
+    Replicator,
+    SnapshotInfo,
+    SnapshotPart,
+)
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.types import NodeName, Region, Revision, Service
 
 _MachineT = TypeVar("_MachineT")

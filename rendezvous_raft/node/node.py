@@ -49,7 +49,6 @@ from rendezvous_raft.core.results import (
     RequestRegistered,
     Result,
 )
-from rendezvous_raft.limits import REGIONS_PER_CALL_MAX, NodeLimits
 from rendezvous_raft.node.absence import find_request, find_whole_request
 from rendezvous_raft.node.admission import Admission, become_fresh
 from rendezvous_raft.node.calls import (
@@ -94,7 +93,8 @@ from rendezvous_raft.node.shards import Shards
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.node.urgency import Urgency
 from rendezvous_raft.node.writes import Write, Writes
-from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.protocol.limits import REGIONS_PER_CALL_MAX, NodeLimits
+from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.types import (
     ALL_REGIONS,
     BranchId,

@@ -8,8 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 
-from rendezvous_raft import consensus
-from rendezvous_raft.consensus import (
+from rendezvous_raft.core.commands import Command
+from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.core.results import Applied
+from rendezvous_raft.protocol import consensus
+from rendezvous_raft.protocol.consensus import (
     HURRY_S,
     PARKED_REPORTED_MAX,
     REST_S,
@@ -21,9 +24,6 @@ from rendezvous_raft.consensus import (
     SnapshotPart,
     rest,
 )
-from rendezvous_raft.core.commands import Command
-from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
 from rendezvous_raft.types import (
     BranchId,
     CommandId,

@@ -6,8 +6,8 @@ from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.results import CloseOutcome, Reason, Rejected
 from rendezvous_raft.core.shards import Refusal
-from rendezvous_raft.limits import SHARDS_MAX
-from rendezvous_raft.shard_map import shard_of
+from rendezvous_raft.protocol.limits import SHARDS_MAX
+from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.types import Revision
 
 _REFUSALS = {

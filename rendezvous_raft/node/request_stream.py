@@ -12,10 +12,10 @@ from collections.abc import AsyncGenerator, Callable, Container, Iterator
 from contextlib import contextmanager
 
 from rendezvous_raft import errors
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.admission import Admission, become_fresh
 from rendezvous_raft.node.calls import DescriptionQuery, RequestDescription
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import RequestId
 
 PAUSE_S = 0.1

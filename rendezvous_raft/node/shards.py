@@ -29,7 +29,7 @@ from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.node.writes import Writes
-from rendezvous_raft.shard_map import HOME, Shard, ShardMap
+from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardMap
 from rendezvous_raft.types import BranchId, identity_text
 
 _NO_SHARDS = ShardMap()

@@ -32,7 +32,6 @@ from rendezvous_raft.core.events import (
     RequestExpired,
 )
 from rendezvous_raft.core.model import BLOCK_LEN, Branch, GroupKey
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.admission import Admission
 from rendezvous_raft.node.calls import (
     BranchIsClosed,
@@ -44,6 +43,7 @@ from rendezvous_raft.node.calls import (
 from rendezvous_raft.node.groups import GroupKeeper, GroupMembership, Owners
 from rendezvous_raft.node.ports import NodeObserver, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, BranchKind, Region, RequestId, Revision, Service, Tag
 
 EVERY_REGION = Region("")

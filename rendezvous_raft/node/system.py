@@ -6,7 +6,7 @@ import re
 import secrets
 import time
 
-from rendezvous_raft.limits import ID_BYTES_MAX
+from rendezvous_raft.protocol.limits import ID_BYTES_MAX
 from rendezvous_raft.types import BranchId, CommandId, LeaseId, RequestId, SubscriberId
 
 _ID_BYTES = 10

@@ -109,7 +109,7 @@ def _names_marker(event: Json) -> bool:
             "source": "aws.s3",
             "detail": {"object": {"key": str(key)}},
         }:
-            from rendezvous_raft.markers import S3_MARKER_PREFIX  # noqa: PLC0415 - rarely needed
+            from rendezvous_raft.protocol.markers import S3_MARKER_PREFIX  # noqa: PLC0415 - rare
 
             return bool(re.fullmatch(rf"{S3_MARKER_PREFIX}[\w%:-]+", unquote_plus(key)))
     return False

@@ -1,1 +1,1 @@
-"""Formats that applications, monitors and commands share. Nothing here does I/O."""
+"""Limits, formats and ports that all parts share. Nothing here does I/O."""

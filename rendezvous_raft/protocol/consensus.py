@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
-from rendezvous_raft.membership import MembershipChange
+from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.types import NodeName, Region, RequestId, Revision, Role, Standing
 
 ROWS_AT_ONCE = 250

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rendezvous_raft.markers import marker_key
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import marker_key
 
 VALUE_LENGTH = 12
 """Characters of the time and the sequence number."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from urllib.parse import parse_qs
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.inputs import parse_seconds, suggestion
+from rendezvous_raft.settings.inputs import parse_seconds, suggestion
 
 TIMEOUT_S = 5.0
 """If the query has none."""

@@ -6,8 +6,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import chain
 
-from rendezvous_raft.consensus import ROWS_AT_ONCE, SnapshotPart, rest
-from rendezvous_raft.membership import Membership
+from rendezvous_raft.protocol.consensus import ROWS_AT_ONCE, SnapshotPart, rest
+from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.machines import AnyKind, Machine
 from rendezvous_raft.replication.raft.log.payloads import membership_row
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFrame, encode_snapshot

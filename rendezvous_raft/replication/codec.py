@@ -48,10 +48,10 @@ from rendezvous_raft.core.commands import (
     WantedBranch,
 )
 from rendezvous_raft.core.shards import shard_fields, shard_from
-from rendezvous_raft.limits import LIMIT_RANGES
+from rendezvous_raft.protocol.limits import LIMIT_RANGES
+from rendezvous_raft.protocol.shard_map import ShardMap
 from rendezvous_raft.replication.entries import Entry, read_entry
 from rendezvous_raft.replication.machines import CodecError
-from rendezvous_raft.shard_map import ShardMap
 from rendezvous_raft.types import BranchKind
 
 COMMAND_VERSION = WRITERS_VERSION

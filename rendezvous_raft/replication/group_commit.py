@@ -27,8 +27,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import HURRY_S, Clock
-from rendezvous_raft.limits import COMMAND_BYTES_MAX, NodeLimits
+from rendezvous_raft.protocol.consensus import HURRY_S, Clock
+from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, NodeLimits
 
 ENTRY_PACE_S = 0.002
 ENTRY_PACE_PER_COMMAND_S = 0.0005

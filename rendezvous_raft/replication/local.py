@@ -12,15 +12,15 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Generic
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import (
+from rendezvous_raft.protocol.consensus import (
     Clock,
     ClusterStatus,
     MemberStatus,
     SnapshotInfo,
     SnapshotPart,
 )
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig, Membership, MembershipChange
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig, Membership, MembershipChange
 from rendezvous_raft.replication.backup import back_up
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rendezvous_raft.consensus import Clock
+from rendezvous_raft.protocol.consensus import Clock
 from rendezvous_raft.types import RequestId
 
 LIFETIME_S = 5.0

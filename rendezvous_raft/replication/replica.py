@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import Clock
+from rendezvous_raft.protocol.consensus import Clock
 from rendezvous_raft.replication.entries import read_entry
 from rendezvous_raft.replication.group_commit import GroupCommit
 from rendezvous_raft.replication.machines import CommandT, MachineKind, MachineT, ResultT

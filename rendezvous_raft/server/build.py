@@ -14,9 +14,7 @@ from functools import partial
 from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.config import Address, NodeConfig
 from rendezvous_raft.core.invariants import check_basic
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.system import RandomIds, SystemClock
 from rendezvous_raft.observability.logs import get_logger
@@ -27,6 +25,7 @@ from rendezvous_raft.observability.metrics import (
     SecurityMetrics,
     ServerMetrics,
 )
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.access.status import SecurityReports
 from rendezvous_raft.server.api import admin_service, metadata_service
@@ -60,6 +59,8 @@ from rendezvous_raft.server.process.security import (
     protection_of,
     tls_files,
 )
+from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.types import NodeName, Region
 
 if TYPE_CHECKING:
@@ -68,10 +69,10 @@ if TYPE_CHECKING:
     import grpc.aio
     from structlog.typing import FilteringBoundLogger
 
-    from rendezvous_raft.consensus import Clock, Replicator
-    from rendezvous_raft.limits import NodeLimits
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.ports import IdSource
+    from rendezvous_raft.protocol.consensus import Clock, Replicator
+    from rendezvous_raft.protocol.limits import NodeLimits
     from rendezvous_raft.replication.machines import AnyKind
     from rendezvous_raft.replication.raft.links.port import MakeLinks
     from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from rendezvous_raft.config import Address
+    from rendezvous_raft.settings.addresses import Address
 
 OWN_DESCRIPTORS = 512
 """For everything except gRPC connections: files (30), links to members and guests (60), callers of

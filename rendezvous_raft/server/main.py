@@ -21,21 +21,21 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Self
 
-from rendezvous_raft.host_names import HostNames
-from rendezvous_raft.markers import MARKER_TTL_S
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.output import queue_output
 from rendezvous_raft.observability.systemd import SystemdNotifier
+from rendezvous_raft.protocol.markers import MARKER_TTL_S
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.build import build_server, logger_of, needs_repair
+from rendezvous_raft.system.host_names import HostNames
 from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.server.process.lifecycle import ReadyNotice, Server
+    from rendezvous_raft.settings.node import NodeConfig
 
     Build = Callable[[NodeConfig], Awaitable[Server]]
 

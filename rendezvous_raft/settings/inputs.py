@@ -25,7 +25,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from rendezvous_raft.urls import NEXT_URL, hide_passwords
+from rendezvous_raft.settings.urls import NEXT_URL, hide_passwords
 
 PREFIX = "RENDEZVOUS_"
 VARIABLES = frozenset(

@@ -1,50 +1,42 @@
-"""Defines the settings of a node, and loads those of nodes and monitors.
-
-`Settings.load` merges three layers: flags win over environment variables (`RENDEZVOUS_*`), and
-these win over the TOML file. It remembers where each value came from. In code, `NodeConfig(...)`
-reads neither file nor environment. Errors name the setting that they are about.
-"""
+"""Defines the settings of a node. `loader` reads them from flags, variables and a file."""
 
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
-import json
-import os
-import re
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from types import MappingProxyType
+from typing import Annotated, Literal, Self
 
 from pydantic import (
-    AfterValidator,
-    BaseModel,
-    ConfigDict,
     Field,
-    PrivateAttr,
-    ValidationError,
     model_validator,
 )
-from pydantic.fields import FieldInfo
-from pydantic_settings import EnvSettingsSource, SettingsError
 
-from rendezvous_raft import inputs
-from rendezvous_raft.limits import (
+from rendezvous_raft.protocol.limits import (
     CALL_TIMEOUT_CEILING_MS,
     LIMIT_RANGES,
-    NAME_BYTES_MAX,
-    NODE_NAME_PATTERN,
     NodeLimits,
     RaftTimers,
     check_limits,
 )
-from rendezvous_raft.membership import MEMBERS_MAX, MemberConfig
+from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig
+from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.addresses import (
+    Address,
+    BindAddress,
+    DialAddress,
+    Name,
+    RegionName,
+)
+from rendezvous_raft.settings.loader import (
+    SECRET_SUFFIXES,
+    Settings,
+    SettingsTable,
+)
+from rendezvous_raft.settings.urls import MASK
 from rendezvous_raft.types import NodeName, Region, Standing
-from rendezvous_raft.urls import MASK, hide_passwords
 
-ENVIRONMENT_PREFIX = "RENDEZVOUS_"
 DEFAULT_GRPC_ADDRESS = "127.0.0.1:7600"
 DEFAULT_HTTP_ADDRESS = "127.0.0.1:7601"
 SOLE_RAFT_ADDRESS = "127.0.0.1:0"
@@ -53,286 +45,6 @@ COMPAT_SETTINGS = ("compat_main_address", "compat_words23_address")
 COMPAT_NAME_LENGTH_MAX = 48
 """The compat ports generate ids such as `rv_<name>_<k>:rv_<name>_<n>`. An id contains the name of
 the node twice and has at most 128 bytes."""
-SECRET_SUFFIXES = ("_key", "_secret", "_password", "_token")
-
-
-class ConfigError(ValueError):
-    """The settings are not valid. `problems` has one line per wrong setting."""
-
-    def __init__(self, problems: tuple[str, ...]) -> None:
-        super().__init__("; ".join(problems))
-        self.problems = problems
-
-
-@dataclass(frozen=True, slots=True)
-class Address:
-    """A TCP address. Port 0 means any free port."""
-
-    host: str
-    port: int
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        """Parses `host:port`. An IPv6 address must be in brackets: `[::1]:7600`.
-
-        Raises:
-            ValueError: The text is not an address.
-        """
-        match = re.fullmatch(r"(\[[0-9A-Fa-f:.%]+\]|[A-Za-z0-9._-]+):(\d{1,5})", text.strip())
-        if match is None or int(match[2]) > 65_535:
-            raise ValueError(f"must be host:port, not {hide_passwords(text)!r}")
-        return cls(host=match[1].strip("[]"), port=int(match[2]))
-
-    @property
-    def is_loopback(self) -> bool:
-        """Whether only this machine can reach the address.
-
-        The only host name that counts as loopback is `localhost`.
-        """
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return self.host == "localhost"
-
-    @property
-    def is_wildcard(self) -> bool:
-        """Whether the address means every interface. No client can connect to such an address."""
-        try:
-            return ipaddress.ip_address(self.host).is_unspecified
-        except ValueError:
-            return False
-
-    def __str__(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{host}:{self.port}"
-
-
-def check_dialable(text: str) -> str:
-    """Returns the address if others can connect to it.
-
-    Raises:
-        ValueError: The text is not an address, or it means every interface or any free port.
-    """
-    address = Address.parse(text)
-    if address.is_wildcard or address.port == 0:
-        raise ValueError(f"must be an address that others can connect to, not {text!r}")
-    return text.strip()
-
-
-def _check_region(text: str) -> str:
-    if len(text.encode()) > NAME_BYTES_MAX or not text.isprintable():
-        raise ValueError(f"must be at most {NAME_BYTES_MAX} bytes without control characters")
-    return text
-
-
-def matching(pattern: str, in_words: str) -> AfterValidator:
-    """Returns a check of a setting. Its error says "must be", and then `in_words`."""
-
-    def check(text: str) -> str:
-        if not re.fullmatch(pattern, text):
-            raise ValueError(f"must be {in_words}, not {hide_passwords(text)!r:.100}")
-        return text
-
-    return AfterValidator(check)
-
-
-Name = Annotated[
-    str,
-    matching(
-        NODE_NAME_PATTERN, "1 to 64 letters, digits, '_', '.' or '-', first a letter or digit"
-    ),
-]
-RegionName = Annotated[str, Field(min_length=1), AfterValidator(_check_region)]
-BindAddress = Annotated[str, AfterValidator(lambda text: str(Address.parse(text)))]
-DialAddress = Annotated[str, AfterValidator(check_dialable)]
-
-
-@dataclass(frozen=True, slots=True)
-class SettingInForce:
-    """A setting as a process uses it, with the place that its value came from."""
-
-    name: str
-    """For example `log_level`, `limits.waiters_max` or `members[0].name`."""
-    value: object
-    """A secret is masked."""
-    origin: str
-    """`flag`, the name of a variable, the name of the file, or `default`."""
-    ignored: tuple[str, ...]
-    """Other places that have the setting too."""
-
-
-class SettingsTable(BaseModel):
-    """Base class of all tables of settings. It accepts the spellings of `inputs`."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _respell(cls, table: Any) -> Any:
-        if not isinstance(table, Mapping):
-            return table
-        found = inputs.with_known_keys(table, cls.model_fields)
-        for name, value in found.items():
-            if name not in cls.model_fields:
-                found[name] = _Unknown(inputs.suggestion(name, cls.model_fields))
-                continue
-            with suppress(ValueError):  # the field refuses it, so all mistakes are reported at once
-                found[name] = inputs.convert(name, value, cls.model_fields[name].annotation)
-        return found
-
-
-@dataclass(frozen=True, slots=True)
-class _Unknown:
-    """Replaces the value of an unknown setting, to bring advice to `describe_faults`."""
-
-    advice: str
-
-
-class Settings(SettingsTable):
-    """Base class of the settings of a process, which come from flags, environment and file."""
-
-    _origins: dict[str, tuple[str, ...]] = PrivateAttr(default_factory=dict)
-    """The places that have each setting. The first one wins."""
-
-    @classmethod
-    def load(cls, file: Path | None = None, overrides: Mapping[str, object] | None = None) -> Self:
-        """Merges the settings from file, environment and flags, and validates the result.
-
-        Args:
-            file: TOML file. None reads no file.
-            overrides: Flags by the name of their setting. They win over the environment and the
-                file. Entries whose value is None are ignored.
-
-        Raises:
-            ConfigError: A setting is wrong or unknown, or the file cannot be read.
-        """
-        flags = {name: value for name, value in (overrides or {}).items() if value is not None}
-        try:
-            in_file = {} if file is None else inputs.read_toml(file)
-            in_file = cls._with_known_keys(in_file)
-        except (OSError, ValueError) as error:
-            raise ConfigError((f"{file}: {error}",)) from error
-        inputs.warn_of_unknown_variables(os.environ)
-        variables = _Variables(cls)
-        try:
-            in_environment = variables()
-        except SettingsError as error:
-            raise ConfigError((str(error.__cause__),)) from error
-        try:
-            config = cls.model_validate(_merged(_merged(in_file, in_environment), flags))
-        except ValidationError as error:
-            raise ConfigError(describe_faults(error)) from None
-        origins: dict[str, tuple[str, ...]] = {}
-        for name, _ in _leaves(flags):
-            origins[name] = ("flag",)
-        for name, _ in _leaves(in_environment):
-            origins[name] = (*origins.get(name, ()), variables.name_of(name))
-        for name, _ in _leaves(in_file):
-            origins[name] = (*origins.get(name, ()), str(file))
-        config._origins = origins  # noqa: SLF001 - its own class
-        return config
-
-    @classmethod
-    def _with_known_keys(cls, in_file: Mapping[str, Any]) -> dict[str, Any]:
-        """Respells the keys of a file and of its tables, so that other layers can replace them."""
-        found = inputs.with_known_keys(in_file, cls.model_fields)
-        for name, keys in _KEYS_OF_TABLES.items():
-            if name in cls.model_fields and isinstance(found.get(name), Mapping):
-                found[name] = inputs.with_known_keys(found[name], keys)
-                # In TOML, a line that is added to the end of a file belongs to the last table.
-                for key in found[name]:
-                    if inputs.find_keyword(key, cls.model_fields) in cls.model_fields:
-                        raise ValueError(f"{name}.{key}: must stand before the first table")
-        return found
-
-    @property
-    def overriding_variables(self) -> tuple[str, ...]:
-        """The environment variables that replaced a value of the file."""
-        return tuple(
-            first
-            for first, *others in self._origins.values()
-            if others and first.startswith(ENVIRONMENT_PREFIX)
-        )
-
-    def masked(self) -> dict[str, object]:
-        """Returns every setting in a form that JSON can represent, with secrets masked."""
-        return self.model_dump(mode="json")
-
-    def derived(self) -> dict[str, tuple[object, str]]:
-        """Returns the values that follow from other settings, each with the name of its source."""
-        return {}
-
-    def in_force(self) -> list[SettingInForce]:
-        """Returns the value in use of every setting, with the place that it came from."""
-        found = []
-        derived = self.derived()
-        values = dict(_leaves(self.masked()))
-        values |= {name: value for name, (value, _) in derived.items()}
-        for name, table in values.items():
-            if table == {} and any(other.startswith(f"{name}.") for other in derived):
-                continue
-            source = derived[name][1] if name in derived and name not in self._origins else name
-            origin, *others = self._origins.get(source, ("default",))
-            for place, value in _entries(table):
-                found.append(SettingInForce(f"{name}{place}", value, origin, tuple(others)))
-        return found
-
-
-class _Variables(EnvSettingsSource):
-    """Reads settings from variables such as `RENDEZVOUS_LIMITS__WAITERS_MAX`."""
-
-    def __init__(self, model: type[Settings]) -> None:
-        super().__init__(
-            model,  # type: ignore[arg-type]  # it only needs the fields of the model
-            env_prefix=ENVIRONMENT_PREFIX,
-            env_nested_delimiter="__",
-            env_ignore_empty=True,
-        )
-
-    def decode_complex_value(self, field_name: str, field: FieldInfo, value: Any) -> Any:
-        """Parses a table or a list in JSON. A list of plain values can also be `a,b,c`."""
-        del field
-        try:
-            return json.loads(value)
-        except ValueError as error:
-            if "{" not in value:
-                return inputs.parse_list(value)
-            variable = ENVIRONMENT_PREFIX + field_name.upper()
-            raise ValueError(f"{field_name}: {variable} is not valid JSON: {error}") from error
-
-    def name_of(self, setting: str) -> str:
-        """Returns the variable that has a setting, or the table that the setting is in."""
-        whole, *_ = setting.split(".")
-        name = ENVIRONMENT_PREFIX + setting.replace(".", "__").upper()
-        return name if name.lower() in self.env_vars else ENVIRONMENT_PREFIX + whole.upper()
-
-
-def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the settings of two layers. Tables are merged, anything else is replaced."""
-    both = {
-        name: _merged(below[name], value)
-        for name, value in above.items()
-        if isinstance(value, Mapping) and isinstance(below.get(name), Mapping)
-    }
-    return {**below, **above, **both}
-
-
-def _leaves(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yields the settings in a table and in the tables below it: `limits.waiters_max`."""
-    for name, value in table.items():
-        if isinstance(value, Mapping) and value:
-            yield from _leaves(value, f"{prefix}{name}.")
-        else:
-            yield prefix + name, value
-
-
-def _entries(value: object) -> Iterator[tuple[str, object]]:
-    """Yields the values in a list of tables, with their places: `[0].name`."""
-    if not isinstance(value, list) or not any(isinstance(item, dict) for item in value):
-        yield "", value
-        return
-    for index, item in enumerate(value):
-        yield from ((f"[{index}].{name}", inner) for name, inner in _leaves(item))
 
 
 class MemberSettings(SettingsTable):
@@ -384,11 +96,12 @@ class TimerSettings(SettingsTable):
         return dataclasses.replace(base, **overrides)
 
 
-_KEYS_OF_TABLES = {"limits": tuple(LIMIT_RANGES), "timers": tuple(TimerSettings.model_fields)}
-
-
 class NodeConfig(Settings):
     """All settings of one node, validated and immutable."""
+
+    keys_of_tables = MappingProxyType(
+        {"limits": tuple(LIMIT_RANGES), "timers": tuple(TimerSettings.model_fields)}
+    )
 
     name: Name = "node-1"
     region: RegionName = "local"
@@ -688,26 +401,3 @@ def load_node_config(
         'eu-1'
     """
     return NodeConfig.load(file, overrides)
-
-
-def describe_faults(error: ValidationError) -> tuple[str, ...]:
-    """Returns one line per error. Each line begins with the name of the setting."""
-    lines: list[str] = []
-    for fault in error.errors(include_url=False):
-        steps = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in fault["loc"])
-        field = hide_passwords("".join(steps).removeprefix("."))
-        cause = fault.get("ctx", {}).get("error")
-        message = str(cause) if cause is not None else fault["msg"]
-        if isinstance(fault["input"], _Unknown):
-            message = f"no such setting{fault['input'].advice}"
-        elif fault["type"] == "too_short" and any(line.startswith(f"{field}[") for line in lines):
-            continue  # the list only seems short, because its entries are wrong
-        elif fault["type"] == "tuple_type":
-            is_table = isinstance(fault["input"], Mapping)
-            message = f"must be written as [[{field}]]" if is_table else "must be a list"
-        elif fault["type"] in {"model_type", "dict_type"}:
-            message = "must be a table"
-        elif fault["type"].endswith("_parsing") and inputs.time_unit(str(fault["loc"][-1])):
-            message = "must be a number, or a duration such as 500ms, 5s or 1m30s"
-        lines.append(f"{field}: {message}" if field else message)
-    return tuple(lines)

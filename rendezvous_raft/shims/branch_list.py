@@ -23,7 +23,7 @@ from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.client.results import RequestDescription
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
-from rendezvous_raft.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
+from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
 
 ATTEMPTS_MAX = 10
 """Attempts of one write while other writers change the same item."""

@@ -22,8 +22,8 @@ from boto3.dynamodb.types import TypeSerializer
 from botocore.exceptions import ClientError
 
 from rendezvous_raft.client import Client
-from rendezvous_raft.limits import LOCATOR_BYTES_MAX
-from rendezvous_raft.markers import (
+from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
+from rendezvous_raft.protocol.markers import (
     DYNAMODB_BRANCH,
     DYNAMODB_BRANCHES,
     Layout,

@@ -47,7 +47,7 @@ from pymongo.read_preferences import ReadPreference
 
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.markers import (
+from rendezvous_raft.protocol.markers import (
     BRANCHES_PER_ITEM_MAX,
     MONGODB_BRANCHES,
     MONGODB_INDEX,

@@ -21,7 +21,7 @@ import redis.cluster
 from redis.exceptions import ExecAbortError
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.markers import (
+from rendezvous_raft.protocol.markers import (
     MARKER_PREFIX,
     MARKER_TTL_S,
     NO_CLUSTER,

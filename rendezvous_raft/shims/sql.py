@@ -26,7 +26,7 @@ from typing import Any
 
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.context import current_session
-from rendezvous_raft.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
+from rendezvous_raft.protocol.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
 from rendezvous_raft.shims.sql_drivers import (
     MISSING_TABLE,
     MISSING_TABLES,

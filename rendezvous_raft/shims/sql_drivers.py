@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 SQLALCHEMY_DIALECTS = {"postgresql", "mysql", "mariadb"}
 MISSING_TABLES = {"42P01", 1146}

@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import Connection, event, inspect, table
 from sqlalchemy.orm import Session
 
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 DIALECTS = {"postgresql", "mysql", "mariadb"}
 

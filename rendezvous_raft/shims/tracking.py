@@ -35,8 +35,8 @@ from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.limits import ID_BYTES_MAX
-from rendezvous_raft.markers import Layout, bid_of
+from rendezvous_raft.protocol.limits import ID_BYTES_MAX
+from rendezvous_raft.protocol.markers import Layout, bid_of
 from rendezvous_raft.tracking.blocks import (
     confirm_writes,
     is_confirming,

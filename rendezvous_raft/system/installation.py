@@ -34,7 +34,7 @@ def _installer(installed: Distribution | None) -> list[str]:
 
 def _requirement(installed: Distribution | None, extras: str) -> list[str]:
     if installed is None:  # it runs from a checkout
-        return [f"{Path(__file__).parent.parent}[{extras}]"]
+        return [f"{Path(__file__).parents[2]}[{extras}]"]
     origin = json.loads(installed.read_text("direct_url.json") or "{}")
     url = origin.get("url", "")
     inside = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""

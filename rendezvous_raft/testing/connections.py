@@ -25,10 +25,10 @@ from rendezvous_raft.client._errors import error_from_call
 from rendezvous_raft.client._policy import Attempt, CallKind
 from rendezvous_raft.client._transport import AsyncTransport, SyncTransport
 from rendezvous_raft.client.mistakes import Mistakes
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.server.api.failures import message_of, status_of
 from rendezvous_raft.server.process.grpc_server import server_options
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.testing.in_process import AnswerStream, CallFailed, InProcessNode
 
 T = TypeVar("T")

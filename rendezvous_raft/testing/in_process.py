@@ -21,13 +21,13 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rendezvous_raft import errors
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.observability.logs import get_logger
 from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.local import LocalReplicator
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service, metadata_service

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.inputs import Fingerprint, expand_path, fingerprint
+from rendezvous_raft.settings.inputs import Fingerprint, expand_path, fingerprint
 
 if TYPE_CHECKING:
     import grpc

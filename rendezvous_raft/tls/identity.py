@@ -25,7 +25,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.limits import NAME_BYTES_MAX
+from rendezvous_raft.protocol.limits import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.certificates import Certificate

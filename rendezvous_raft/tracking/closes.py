@@ -23,8 +23,8 @@ from rendezvous_raft.errors import (
     UnknownName,
     VisibilityUnknown,
 )
-from rendezvous_raft.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.needs import ANSWER_S, OUTAGE_S
 from rendezvous_raft.types import Status, Verdict

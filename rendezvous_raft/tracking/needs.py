@@ -25,8 +25,8 @@ from rendezvous_raft.errors import (
     UnknownName,
     VisibilityUnknown,
 )
-from rendezvous_raft.limits import REQUIRED_BRANCHES_MAX
-from rendezvous_raft.markers import BESIDE, COUNTED, WITHDRAWN
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.sources import Absence, Rule
 from rendezvous_raft.tracking.writes import ledger

@@ -21,8 +21,8 @@ from functools import cache
 from types import FrameType
 from typing import Any
 
-from rendezvous_raft import inputs
 from rendezvous_raft.client.evidence import optional_counter
+from rendezvous_raft.settings import inputs
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
 PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"

@@ -30,7 +30,7 @@ from rendezvous_raft.client._background_client import background_client, gatheri
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.errors import LimitExceeded, Overloaded, RendezvousError, UnknownName
-from rendezvous_raft.markers import WITHDRAWN
+from rendezvous_raft.protocol.markers import WITHDRAWN
 from rendezvous_raft.tracking.flavors import resolved, run_now
 
 REGISTRATION_S = 60.0

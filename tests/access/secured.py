@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.server.build import build_server
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
 

@@ -13,11 +13,11 @@ from test_close_rights import parked
 
 from rendezvous_raft import InvalidArgument, PermissionDenied
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.server.access import audit, control, quotas
 from rendezvous_raft.server.access.quotas import Quota, Quotas
 from rendezvous_raft.server.main import warn_of_risks
+from rendezvous_raft.settings.node import NodeConfig
 
 
 async def refusal_of(call):

@@ -17,10 +17,10 @@ from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminSer
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.api.authorization import CALLER_KEY
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
-from rendezvous_raft.shard_map import request_id_in
 
 REQUEST = pb.RegisterRequestRequest(request_id="r")
 

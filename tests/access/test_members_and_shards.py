@@ -17,10 +17,10 @@ from rendezvous_raft.cli.app import app
 from rendezvous_raft.client import MemberSpec
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.access.status import NO_LIST
 from rendezvous_raft.server.build import build_server
-from rendezvous_raft.shard_map import request_id_in
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.protection import Protection, refusal_of
 from rendezvous_raft.types import Standing

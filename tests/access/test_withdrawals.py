@@ -17,7 +17,7 @@ from rendezvous_raft.core.commands import (
     WRITERS_VERSION,
 )
 from rendezvous_raft.instrument import Rule
-from rendezvous_raft.markers import BESIDE, WITHDRAWN
+from rendezvous_raft.protocol.markers import BESIDE, WITHDRAWN
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole

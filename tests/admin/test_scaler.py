@@ -9,14 +9,14 @@ from contextlib import ExitStack
 import pytest
 
 from rendezvous_raft import AsyncClient
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
+from rendezvous_raft.admin.scaling.policy import Policy
+from rendezvous_raft.admin.scaling.prometheus import NoMetrics
+from rendezvous_raft.admin.scaling.providers import CommandProvider
+from rendezvous_raft.admin.scaling.scaler import LEASE_INTERVALS, Scaler, step_in
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.observability.metrics import MetricsRegistry
-from rendezvous_raft.scaling.ceilings import Ceilings
-from rendezvous_raft.scaling.metrics import ScalerMetrics
-from rendezvous_raft.scaling.policy import Policy
-from rendezvous_raft.scaling.prometheus import NoMetrics
-from rendezvous_raft.scaling.providers import CommandProvider
-from rendezvous_raft.scaling.scaler import LEASE_INTERVALS, Scaler, step_in
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.types import identity_text
 

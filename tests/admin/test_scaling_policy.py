@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.scaling.ceilings import Ceilings
-from rendezvous_raft.scaling.policy import Policy, Shards, Step, decide
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.admin.scaling.policy import Policy, Shards, Step, decide
 
 POLICY = Policy(
     ceiling=200,

@@ -21,11 +21,11 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.instrument import NotSupported, Rule
 from rendezvous_raft.instrument.dynamodb import DynamoDbInstrumentor
 from rendezvous_raft.instrument.s3 import S3Instrumentor
-from rendezvous_raft.markers import S3_BRANCHES, S3_MARKER_PREFIX
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.probes.aws import AwsCalls, connect
 from rendezvous_raft.monitor.probes.dynamodb import DynamoDbProbe, create_index
 from rendezvous_raft.monitor.probes.s3 import S3Probe, prepare_bucket
+from rendezvous_raft.protocol.markers import S3_BRANCHES, S3_MARKER_PREFIX
 from rendezvous_raft.shims.dynamodb import locate
 from rendezvous_raft.shims.dynamodb_expressions import enclose, modernize
 from rendezvous_raft.shims.s3 import METADATA_BYTES_MAX, S3Shim

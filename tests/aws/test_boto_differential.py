@@ -23,11 +23,11 @@ from hypothesis import strategies as st
 from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.dynamodb import DynamoDbInstrumentor
 from rendezvous_raft.instrument.s3 import S3Instrumentor
-from rendezvous_raft.markers import S3_BRANCHES, S3_MARKER_PREFIX
 from rendezvous_raft.monitor.ports import PendingBranch
 from rendezvous_raft.monitor.probes.aws import AwsCalls
 from rendezvous_raft.monitor.probes.dynamodb import DynamoDbProbe
 from rendezvous_raft.monitor.probes.s3 import S3Probe
+from rendezvous_raft.protocol.markers import S3_BRANCHES, S3_MARKER_PREFIX
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

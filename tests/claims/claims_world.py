@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from urllib.request import urlopen
 
 from rendezvous_raft.client import AsyncClient, results
-from rendezvous_raft.devcluster.stores.embedded import EmbeddedStore, ReplicationLag
+from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import PendingBranch, Probe, ProbeResult, Selection
 from rendezvous_raft.monitor.sdk import SdkMetadataService

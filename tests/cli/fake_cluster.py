@@ -14,7 +14,7 @@ from click.testing import Result
 from rendezvous_raft.client import AsyncClient, results
 from rendezvous_raft.context import RequestScope, current_context
 from rendezvous_raft.errors import NoLeader
-from rendezvous_raft.shard_map import ShardMap
+from rendezvous_raft.protocol.shard_map import ShardMap
 from rendezvous_raft.types import BranchKind, Role, Standing, Status
 
 Invoke = Callable[..., Result]

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from fake_cluster import Invoke
 
-from rendezvous_raft.bench import capacity, ceilings, path
-from rendezvous_raft.bench.load import Tally
+from rendezvous_raft.admin.load import Tally
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.scaling.ceilings import Ceilings
+from rendezvous_raft.lab import capacity, ceilings, path
 
 Bench = Callable[[str], dict[str, Any]]
 HAS_ETCD = bool(shutil.which("etcd"))

@@ -10,8 +10,8 @@ from fake_cluster import Invoke
 
 from rendezvous_raft.cli import session as session_module
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 

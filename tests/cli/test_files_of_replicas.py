@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.membership import Membership
-from rendezvous_raft.replicate.machine import KIND
+from rendezvous_raft.interceptor.machine import KIND
+from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.backup import back_up
 from rendezvous_raft.replication.raft.log.files import ReadOnlyFiles
 from rendezvous_raft.replication.raft.log.metadata import MetadataFile, Owner

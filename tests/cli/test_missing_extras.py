@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from rendezvous_raft.__main__ import EXTRAS, _extras
 from rendezvous_raft.cli import dev
 from rendezvous_raft.cli.app import COMMANDS, app
-from rendezvous_raft.installation import install_command
+from rendezvous_raft.system.installation import install_command
 
 WITHOUT = """
 import runpy, sys

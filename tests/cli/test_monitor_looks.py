@@ -11,7 +11,7 @@ import redis
 from fake_cluster import Invoke
 
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.markers import marker_key
+from rendezvous_raft.protocol.markers import marker_key
 from rendezvous_raft.shims.redis import RedisShim
 from rendezvous_raft.testing import TestServer
 

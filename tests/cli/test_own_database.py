@@ -16,9 +16,9 @@ from click.testing import CliRunner
 
 from rendezvous_raft.admin.databases import DATABASES
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.datastores import DATASTORES
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.redis import connect
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.redis import connect
+from rendezvous_raft.settings.datastores import DATASTORES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -10,7 +10,7 @@ from fake_cluster import FakeCluster, Invoke, description
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.client import CloseSpec, results
 from rendezvous_raft.errors import BranchNotFound, OutcomeUnknown
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.types import BranchKind, Consistency, Status
 
 (LISTED,) = description().branches

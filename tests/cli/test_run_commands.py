@@ -15,11 +15,11 @@ from fake_cluster import Invoke
 from rendezvous_raft.cli import dev as dev_command
 from rendezvous_raft.cli import monitor as monitor_command
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import DevNode
 from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.server import main as process
+from rendezvous_raft.settings.node import NodeConfig
 
 PRETEND_NODE = Path(__file__).parents[1] / "devcluster" / "pretend_node.py"
 

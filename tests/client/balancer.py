@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from fake_node import FakeNode
 
-from rendezvous_raft.listening import close_server
+from rendezvous_raft.system.listening import close_server
 
 
 class Balancer:

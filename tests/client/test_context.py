@@ -29,7 +29,7 @@ from rendezvous_raft.context import (
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded
-from rendezvous_raft.limits import CONTEXT_BYTES_MAX
+from rendezvous_raft.protocol.limits import CONTEXT_BYTES_MAX
 from rendezvous_raft.types import identity_text
 
 ids = st.text(string.ascii_letters + string.digits + "_.:/@-", min_size=1, max_size=40)

@@ -9,9 +9,9 @@ import pytest
 from wire_tables import OriginalClient
 
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
+from rendezvous_raft.settings.node import NodeConfig
 
 
 @pytest.fixture

@@ -5,10 +5,10 @@ from __future__ import annotations
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.fake_replicator import FakeReplicator
 from rendezvous_raft.core.commands import NewBranch, RegisterBranches
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, BranchKind, NodeName, Region, RequestId, Service, Tag
 
 

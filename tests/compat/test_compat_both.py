@@ -16,7 +16,6 @@ from rendezvous_raft._proto.compat import words23_pb2
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as native_pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.compat.words23_service import (
@@ -26,6 +25,7 @@ from rendezvous_raft.server.compat.words23_service import (
     freshness_of,
 )
 from rendezvous_raft.server.process.lifecycle import Server
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.types import Consistency, Revision
 
 ADDRESSES = ("grpc_address", "http_address", "compat_main_address", "compat_words23_address")

@@ -11,9 +11,10 @@ import pytest
 import trustme
 from wire_tables import OriginalClient
 
-from rendezvous_raft.config import ConfigError, NodeConfig, load_node_config
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
+from rendezvous_raft.settings.loader import ConfigError
+from rendezvous_raft.settings.node import NodeConfig, load_node_config
 
 ADDRESSES = ("grpc_address", "http_address", "compat_main_address", "compat_words23_address")
 PORTS = dict.fromkeys(ADDRESSES, "127.0.0.1:0")

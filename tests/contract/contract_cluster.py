@@ -13,10 +13,10 @@ from pathlib import Path
 from keyring import Keyring
 
 from rendezvous_raft.core import snapshot
-from rendezvous_raft.limits import NodeLimits, RaftTimers
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.node.system import SystemClock
+from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.links.port import MakeLinks

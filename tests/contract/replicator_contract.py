@@ -24,9 +24,9 @@ from rendezvous_raft.core.results import (
     CloseOutcome,
     RequestRegistered,
 )
-from rendezvous_raft.limits import COMMAND_BYTES_MAX
 from rendezvous_raft.node.ports import Replicator
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.types import BranchId, RequestId, Revision, Role, Service
 

@@ -7,8 +7,8 @@ from contract_cluster import CLOCK
 from replicator_contract import Engines, ReplicatorContract
 
 from chaos.benches.agreed_log import AgreedLog, LogReplicator, soon_on_the_running_loop
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.ports import Replicator
+from rendezvous_raft.protocol.limits import NodeLimits
 
 NAMES = ("n1", "n2", "n3")
 

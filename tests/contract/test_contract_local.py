@@ -7,9 +7,9 @@ from contract_cluster import CLOCK, failure_of, soon_s
 from replicator_contract import Engines, ReplicatorContract
 
 from rendezvous_raft import errors
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.ports import Replicator
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.local import LocalReplicator
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Role

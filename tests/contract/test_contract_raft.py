@@ -9,9 +9,9 @@ import pytest
 from contract_cluster import CLOCK, RaftCluster, raft_cluster
 from replicator_contract import Engines, ReplicatorContract
 
-from rendezvous_raft.limits import NodeLimits, RaftTimers
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.ports import Replicator
+from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.store import STORE

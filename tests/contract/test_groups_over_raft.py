@@ -18,10 +18,10 @@ from rendezvous_raft.core.commands import (
     NewBranch,
     RegisterBranches,
 )
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import BranchIsOpen, SubscriptionKey, Synced
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.types import BranchId, NodeName, Region, RequestId, Service

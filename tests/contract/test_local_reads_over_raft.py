@@ -16,11 +16,11 @@ from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s, until
 from replicator_contract import IDS
 
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches, Scope
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness, WaitQuery
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.observability.metrics import EngineMetrics, MetricsRegistry
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.types import (
     BranchId,

@@ -17,7 +17,6 @@ from rendezvous_raft.core.commands import (
     RegisterBranches,
     Scope,
 )
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import (
     BranchIsOpen,
     Freshness,
@@ -28,6 +27,7 @@ from rendezvous_raft.node.calls import (
 )
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import Replicator, SilentObserver
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import (
     BranchId,
     Consistency,

@@ -15,10 +15,9 @@ from contract_cluster import CLOCK, reserved_ports, soon_s, until
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
-from rendezvous_raft.config import NodeConfig
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.member import ClusterMember
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.local import LocalReplicator
 from rendezvous_raft.replication.machines import CodecError, MachineKind, cluster_fields
 from rendezvous_raft.replication.raft.log.files import StorageError
@@ -33,6 +32,7 @@ from rendezvous_raft.replication.raft.tools.new_cluster import (
 from rendezvous_raft.replication.raft.tools.verify import verify_directory
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.build import build_member, build_server
+from rendezvous_raft.settings.node import NodeConfig
 
 
 @dataclass

@@ -15,8 +15,8 @@ from replicator_contract import branch
 
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.membership import MemberConfig, Membership
 from rendezvous_raft.node.ports import ROWS_AT_ONCE
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft import snapshot_transfer

@@ -13,8 +13,8 @@ from contract_cluster import CLOCK, RaftCluster, failure_of, raft_cluster, soon_
 from replicator_contract import branch
 
 from rendezvous_raft import errors
-from rendezvous_raft.limits import NodeLimits, RaftTimers
-from rendezvous_raft.membership import AddMember, MemberConfig, RemoveMember
+from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
+from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft import engine as raft_engine
 from rendezvous_raft.replication.raft.engine import RaftReplicator

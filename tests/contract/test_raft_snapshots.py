@@ -12,7 +12,7 @@ from replicator_contract import branch
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication import backup
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft import snapshot_transfer

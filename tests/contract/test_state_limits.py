@@ -7,7 +7,7 @@ from pathlib import Path
 
 from contract_cluster import raft_cluster, until
 
-from rendezvous_raft.limits import NodeLimits
+from rendezvous_raft.protocol.limits import NodeLimits
 
 SMALL, LARGE = 1 << 20, 1 << 30
 

@@ -24,7 +24,12 @@ from replicator_contract import branch
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import EndWait, Pulse
-from rendezvous_raft.membership import AddMember, MemberConfig, MembershipChange, RemoveMember
+from rendezvous_raft.protocol.membership import (
+    AddMember,
+    MemberConfig,
+    MembershipChange,
+    RemoveMember,
+)
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.engine import RaftReplicator

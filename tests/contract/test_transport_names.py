@@ -12,7 +12,7 @@ from both_loops import on_both_loops
 from contract_cluster import reserved_ports, until
 from link_ends import Member, opened
 
-from rendezvous_raft import host_names
+from rendezvous_raft.system import host_names
 from rendezvous_raft.types import NodeName
 
 B = NodeName("b")

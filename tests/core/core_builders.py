@@ -26,7 +26,7 @@ from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.model import Request
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.core.snapshot import digest
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

@@ -10,7 +10,7 @@ from core_builders import Log
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.events import GroupChanged
 from rendezvous_raft.core.results import MembersChanged, Reason, Rejected
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import Region, Service, SubscriberId
 
 BRANCHES = [f"post-{number}" for number in range(400)]

@@ -14,7 +14,7 @@ from rendezvous_raft.core.results import (
     TimeAdvanced,
     VersionActivated,
 )
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, Region, RequestId, Service, Tag
 
 

@@ -10,7 +10,7 @@ from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.events import WaitLeaseEnded, WaitLeaseRenewed
 from rendezvous_raft.core.results import LeaseChanged, Reason, Rejected
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import LeaseId, Status
 
 

@@ -8,7 +8,7 @@ from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import NewBranch, RegisterNumbered
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied, BranchesRegistered, Reason, Rejected
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, CommandId, RequestId, Service
 
 POST = NewBranch(BranchId(""), Service("post"))

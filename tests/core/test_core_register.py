@@ -17,7 +17,7 @@ from rendezvous_raft.core.results import (
     Rejected,
     RequestRegistered,
 )
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

@@ -14,7 +14,7 @@ import pytest
 
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, BranchKind, CommandId, RequestId
 
 MANY = tuple(sorted(f"region-{number}" for number in range(128)))

@@ -18,7 +18,7 @@ from rendezvous_raft.core.memory import Answer
 from rendezvous_raft.core.model import Branch, State
 from rendezvous_raft.core.results import RequestRegistered, VersionActivated
 from rendezvous_raft.core.snapshot import Capture, Digest, Row, SnapshotError, digest, load, rows
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import BranchId, CommandId, LeaseId, Region, RequestId
 
 

@@ -30,7 +30,7 @@ from deploy.aws.__main__ import main
 from deploy.aws.account import Account, NotReady
 from deploy.aws.cluster import read_cluster
 from deploy.aws.simulation import SimulatedMachine
-from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.identity import identify
 
 pytestmark = pytest.mark.slow

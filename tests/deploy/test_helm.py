@@ -25,9 +25,9 @@ from containers import IMAGE_COMMAND, IMAGE_ENTRYPOINT, Container, Machine
 from cryptography import x509
 
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.config import load_node_config
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.monitor.settings import load_monitor_config
+from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.tls.authority import Authority
 
 HELM = Path(__file__).resolve().parents[2] / "deploy" / "helm"

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.devcluster.topology import (
     RegionLatencies,
     free_ports,
@@ -17,6 +16,7 @@ from rendezvous_raft.devcluster.topology import (
     plan_nodes,
     plan_store,
 )
+from rendezvous_raft.settings.node import NodeConfig
 
 
 def test_ports_and_regions_are_dealt_out_in_turn() -> None:

@@ -11,7 +11,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import ReadOnlyError, ResponseError
 
-from rendezvous_raft.devcluster.stores.dev import DevStore
+from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.monitor.probes.redis import RedisProbe
 from rendezvous_raft.shims.redis import add_marker
 from rendezvous_raft.types import Service

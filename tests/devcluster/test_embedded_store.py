@@ -15,12 +15,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.devcluster.stores.embedded import (
+from rendezvous_raft.lab.stores.embedded import (
     EmbeddedStore,
     ReplicationLag,
     ReplicationOrder,
 )
-from rendezvous_raft.devcluster.stores.geo import GeoStore, GeoStoreError, GroundTruth
+from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError, GroundTruth
 from rendezvous_raft.monitor.ports import FollowingProbe, PendingBranch
 from rendezvous_raft.types import BranchId, Service
 

@@ -14,14 +14,14 @@ from unittest.mock import patch
 import pytest
 import pytest_asyncio
 
-from rendezvous_raft.devcluster.stores.geo import GeoStore, GeoStoreError
-from rendezvous_raft.devcluster.stores.redis import RedisServer, RedisStore, connect
 from rendezvous_raft.devcluster.topology import free_ports
-from rendezvous_raft.markers import MARKER_TTL_S, marker_key, stream_key
+from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
+from rendezvous_raft.lab.stores.redis import RedisServer, RedisStore, connect
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured, Selection
 from rendezvous_raft.monitor.probes.redis import BATCH_MAX, RedisProbe
 from rendezvous_raft.monitor.sdk import SdkMetadataService
+from rendezvous_raft.protocol.markers import MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.types import BranchId, Region, Service
 

@@ -8,8 +8,8 @@ from typing import Any, TextIO
 
 import pytest
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore, find_postgres
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore, find_postgres
 
 pytestmark = pytest.mark.slow
 

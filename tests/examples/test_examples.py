@@ -20,9 +20,9 @@ import httpx
 import pytest
 
 from rendezvous_raft import Client
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore, SqlStore
 from rendezvous_raft.devcluster.topology import free_ports
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore, SqlStore
 from rendezvous_raft.monitor.settings import load_monitor_config
 from rendezvous_raft.propagation import context_headers
 from rendezvous_raft.tls.authority import Authority, CertificateSpec

@@ -24,7 +24,7 @@ import psycopg
 import pytest
 
 from rendezvous_raft.context import CONTEXT_HEADER, LOST, RendezvousContext
-from rendezvous_raft.devcluster.stores.sql import PostgresStore
+from rendezvous_raft.lab.stores.sql import PostgresStore
 from rendezvous_raft.protocol import horizon
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("middleware")]

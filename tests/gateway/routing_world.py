@@ -15,11 +15,11 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
-from rendezvous_raft.shard_map import request_id_in
+from rendezvous_raft.settings.node import NodeConfig
 
 ANY_PORTS = {"grpc_address": "127.0.0.1:0", "http_address": "127.0.0.1:0"}
 

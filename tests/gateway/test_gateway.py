@@ -18,8 +18,8 @@ from routing_world import failure_of, id_in, metric, page, registration, until, 
 from rendezvous_raft import InvalidArgument, SubscriptionEventKind
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.config import ConfigError
 from rendezvous_raft.server.gateway.settings import GatewayConfig
+from rendezvous_raft.settings.loader import ConfigError
 
 
 async def test_unary_calls_reach_the_node_on_one_stream(world):

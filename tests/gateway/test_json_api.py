@@ -14,11 +14,11 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 from routing_world import id_in, metric, page, until, waits_at
 
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.errors import PermissionDenied
 from rendezvous_raft.server.api.http_port import CONNECTIONS_MAX
 from rendezvous_raft.server.api.json_api import METHODS
 from rendezvous_raft.server.gateway.settings import GatewayConfig
+from rendezvous_raft.settings.node import NodeConfig
 
 GUIDE = Path(__file__).parents[2] / "docs" / "http.md"
 BRANCH = {"branchId": "b", "service": "posts", "regions": ["eu"]}

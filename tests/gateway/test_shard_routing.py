@@ -30,7 +30,7 @@ from rendezvous_raft.client.relay import OneRound
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.errors import WrongShard
 from rendezvous_raft.instrument import arrivals
-from rendezvous_raft.shard_map import is_generated, shard_of
+from rendezvous_raft.protocol.shard_map import is_generated, shard_of
 from rendezvous_raft.types import identity_text
 
 NAMES = ("home", "s2", "s3")

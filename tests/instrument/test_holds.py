@@ -34,12 +34,12 @@ from rendezvous_raft import (
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
-from rendezvous_raft.devcluster.stores.redis import RedisStore
 from rendezvous_raft.instrument import Rule, cluster, hold, hold_async
 from rendezvous_raft.instrument.automatic import load_rules
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.redis import RedisInstrumentor
+from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.tracking.writes import Write
 
 pytestmark = pytest.mark.slow

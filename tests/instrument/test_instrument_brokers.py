@@ -13,15 +13,15 @@ import aio_pika
 import pytest
 import stomp
 from aio_pika.abc import AbstractIncomingMessage
-from rendezvous_raft.devcluster.store_process import find_program
 
 from rendezvous_raft import RendezvousContext, current_context, use_context
-from rendezvous_raft.bench.broker_channels import ActiveMqChannel, BrokerChannel, RabbitMqChannel
 from rendezvous_raft.context import CONTEXT_HEADER, CONTEXT_HEADER_JMS, LOST, fold_revision
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor
+from rendezvous_raft.lab.broker_channels import ActiveMqChannel, BrokerChannel, RabbitMqChannel
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.process import find_program
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

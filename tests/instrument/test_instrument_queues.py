@@ -20,7 +20,7 @@ import pytest
 from plugins.redis_markers import marked
 from redis import Redis
 
-from rendezvous_raft.devcluster.stores.redis import RedisStore
+from rendezvous_raft.lab.stores.redis import RedisStore
 
 pytestmark = pytest.mark.slow
 

@@ -27,7 +27,6 @@ from rendezvous_raft import (
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
-from rendezvous_raft.devcluster.stores.redis import RedisServer
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import NotSupported, Rule, confirm_writes, suppress
 from rendezvous_raft.instrument.automatic import GROUP, load_rules
@@ -40,6 +39,7 @@ from rendezvous_raft.instrument.redis import (
     RedisRule,
 )
 from rendezvous_raft.instrument.redis_commands import NEUTRAL, READS, effects_of
+from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.shims.tracking import WRITTEN, WriteTracker
 from rendezvous_raft.testing import TestServer

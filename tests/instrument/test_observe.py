@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 import pytest
 from redis import Redis
 
-from rendezvous_raft.devcluster.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.redis import RedisServer
 
 pytestmark = pytest.mark.slow
 

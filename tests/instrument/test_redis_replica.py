@@ -30,7 +30,6 @@ from rendezvous_raft import (
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.context.lineage import Lineage
-from rendezvous_raft.devcluster.stores.redis import RedisServer
 from rendezvous_raft.instrument import (
     NotSupported,
     checkpoint,
@@ -41,6 +40,7 @@ from rendezvous_raft.instrument import (
 )
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
+from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.tracking.flavors import resolved
 

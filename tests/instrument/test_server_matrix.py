@@ -27,7 +27,7 @@ import pytest
 import redis
 from plugins.matrix import CELLS
 
-from rendezvous_raft.devcluster.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.redis import RedisServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("matrix")]
 

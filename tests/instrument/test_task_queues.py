@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
-from rendezvous_raft.devcluster.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.redis import RedisServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

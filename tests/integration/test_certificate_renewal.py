@@ -15,9 +15,9 @@ import pytest
 import redis.asyncio
 
 from rendezvous_raft import AsyncClient, Client, DeadlineExceeded, Unauthenticated, Unavailable
-from rendezvous_raft.bench.local_cluster import metrics_of, total, until
 from rendezvous_raft.client import _connections
 from rendezvous_raft.devcluster.cluster import MONITOR, ClusterSettings, DevCluster, StoreSettings
+from rendezvous_raft.lab.local_cluster import metrics_of, total, until
 from rendezvous_raft.tls import client_files
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole, identify

@@ -24,10 +24,10 @@ from chromium import Page, chromium
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
 from rendezvous_raft.devcluster.node_process import fetch_status
 from rendezvous_raft.server.build import build_server
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.tls.identity import ClientRole

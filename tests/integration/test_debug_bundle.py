@@ -17,7 +17,6 @@ import pytest
 from click.testing import CliRunner
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.bench.local_cluster import until
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.debug import FILES
 from rendezvous_raft.devcluster.cluster import (
@@ -27,8 +26,9 @@ from rendezvous_raft.devcluster.cluster import (
     node_command,
 )
 from rendezvous_raft.devcluster.node_process import NodeProcess, fetch_page
-from rendezvous_raft.devcluster.stores.dev import DevStore
+from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import free_ports, monitor_toml
+from rendezvous_raft.lab.local_cluster import until
 from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

@@ -17,7 +17,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from rendezvous_raft.devcluster.stores.embedded import EmbeddedStore, ReplicationLag
+from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

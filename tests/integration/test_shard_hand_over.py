@@ -13,7 +13,7 @@ from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.shards import running_shards
-from rendezvous_raft.shard_map import HOME, request_id_in
+from rendezvous_raft.protocol.shard_map import HOME, request_id_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

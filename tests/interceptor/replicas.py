@@ -9,10 +9,10 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from rendezvous_raft.config import Address
-from rendezvous_raft.replicate.application import reserve_port
-from rendezvous_raft.replicate.interceptor import build_replica
-from rendezvous_raft.replicate.settings import ReplicaConfig
+from rendezvous_raft.interceptor.application import reserve_port
+from rendezvous_raft.interceptor.interceptor import build_replica
+from rendezvous_raft.interceptor.settings import ReplicaConfig
+from rendezvous_raft.settings.addresses import Address
 
 APP = (sys.executable, "-S", str(Path(__file__).with_name("plain_app.py")))
 

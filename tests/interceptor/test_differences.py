@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from django.utils.text import compress_string
 
-from rendezvous_raft.replicate.differences import Sample, excerpts, request_line
-from rendezvous_raft.replicate.messages import Answer
-from rendezvous_raft.replicate.verdict import Verdict
+from rendezvous_raft.interceptor.differences import Sample, excerpts, request_line
+from rendezvous_raft.interceptor.messages import Answer
+from rendezvous_raft.interceptor.verdict import Verdict
 
 pytestmark = pytest.mark.slow  # it needs Django
 

@@ -9,7 +9,7 @@ import pytest
 from replicas import call, running, until
 
 from rendezvous_raft import errors
-from rendezvous_raft.replicate import commands, comparison, delivery, machine, relay
+from rendezvous_raft.interceptor import commands, comparison, delivery, machine, relay
 
 pytestmark = pytest.mark.slow
 

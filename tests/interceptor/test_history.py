@@ -12,8 +12,8 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from rendezvous_raft.replicate import machine
-from rendezvous_raft.replicate.commands import (
+from rendezvous_raft.interceptor import machine
+from rendezvous_raft.interceptor.commands import (
     Activate,
     Ask,
     Command,
@@ -29,8 +29,8 @@ from rendezvous_raft.replicate.commands import (
     Skip,
     Snapshot,
 )
-from rendezvous_raft.replicate.digests import NO_ANSWER, UNCHECKED, Weight, digest_of, status_of
-from rendezvous_raft.replicate.machine import KIND, History, Parts
+from rendezvous_raft.interceptor.digests import NO_ANSWER, UNCHECKED, Weight, digest_of, status_of
+from rendezvous_raft.interceptor.machine import KIND, History, Parts
 from rendezvous_raft.replication.machines import CodecError
 
 X, Y, Z = (letter * 8 for letter in (b"x", b"y", b"z"))

@@ -14,7 +14,7 @@ import pytest
 from replicas import call, running, until
 
 from rendezvous_raft.devcluster.node_process import fetch_status
-from rendezvous_raft.replicate.dev import DevReplicas
+from rendezvous_raft.interceptor.dev import DevReplicas
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 

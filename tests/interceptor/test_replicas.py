@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager
 import pytest
 from replicas import APP, running, until
 
-from rendezvous_raft.replicate import commands, delivery, machine, proxy
-from rendezvous_raft.replicate.application import reserve_port
-from rendezvous_raft.replicate.interceptor import ask_to_skip
+from rendezvous_raft.interceptor import commands, delivery, machine, proxy
+from rendezvous_raft.interceptor.application import reserve_port
+from rendezvous_raft.interceptor.interceptor import ask_to_skip
 from rendezvous_raft.types import Role
 
 pytestmark = pytest.mark.slow

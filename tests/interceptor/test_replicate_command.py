@@ -18,11 +18,11 @@ from replicas import APP, call, until
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.replicate import replicate
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.config import NodeConfig
-from rendezvous_raft.inputs import VARIABLES
-from rendezvous_raft.replicate.application import filled, located
-from rendezvous_raft.replicate.dev import DevReplicas
-from rendezvous_raft.replicate.settings import ReplicaConfig
+from rendezvous_raft.interceptor.application import filled, located
+from rendezvous_raft.interceptor.dev import DevReplicas
+from rendezvous_raft.interceptor.settings import ReplicaConfig
+from rendezvous_raft.settings.inputs import VARIABLES
+from rendezvous_raft.settings.node import NodeConfig
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from contextlib import closing
 import pytest
 from replicas import running, send, until
 
-from rendezvous_raft.config import Address
-from rendezvous_raft.replicate import messages, proxy
+from rendezvous_raft.interceptor import messages, proxy
+from rendezvous_raft.settings.addresses import Address
 
 pytestmark = pytest.mark.slow
 

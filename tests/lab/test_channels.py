@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from rendezvous_raft import RendezvousContext
-from rendezvous_raft.bench.channels import CHANNELS, Channel, ChannelError, make_channel
 from rendezvous_raft.context import use_context
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
+from rendezvous_raft.lab.channels import CHANNELS, Channel, ChannelError, make_channel
+from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.propagation import find_context
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from rendezvous_raft.bench.post_notification import (
+from rendezvous_raft.client.results import RequestDescription
+from rendezvous_raft.devcluster.topology import RegionLatencies
+from rendezvous_raft.lab.post_notification import (
     BenchmarkSettings,
     CombinationReport,
     Fault,
@@ -18,8 +20,8 @@ from rendezvous_raft.bench.post_notification import (
     SweepStep,
     describe_stale,
 )
-from rendezvous_raft.bench.post_notification_plots import draw_plots
-from rendezvous_raft.bench.post_notification_report import (
+from rendezvous_raft.lab.post_notification_plots import draw_plots
+from rendezvous_raft.lab.post_notification_report import (
     BenchmarkDirectory,
     load_rounds,
     pool,
@@ -27,11 +29,9 @@ from rendezvous_raft.bench.post_notification_report import (
     save,
     storage_overhead,
 )
-from rendezvous_raft.bench.traces import PostTrace, RunReport, find_threshold, summarize
-from rendezvous_raft.bench.trial import Mode
-from rendezvous_raft.bench.workload import Load
-from rendezvous_raft.client.results import RequestDescription
-from rendezvous_raft.devcluster.topology import RegionLatencies
+from rendezvous_raft.lab.traces import PostTrace, RunReport, find_threshold, summarize
+from rendezvous_raft.lab.trial import Mode
+from rendezvous_raft.lab.workload import Load
 from rendezvous_raft.testing import TestServer
 
 SETTINGS = BenchmarkSettings(

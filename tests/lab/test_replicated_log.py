@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from rendezvous_raft.bench.replicated_log import faults_of
+from rendezvous_raft.lab.replicated_log import faults_of
 
 GOOD = b"first\na\nb\n"
 

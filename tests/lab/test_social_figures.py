@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from rendezvous_raft.bench.social.figures import BASELINE, NCC, RENDEZVOUS, WAIT, Run, summarize
-from rendezvous_raft.bench.social.trace import Trace
+from rendezvous_raft.lab.social.figures import BASELINE, NCC, RENDEZVOUS, WAIT, Run, summarize
+from rendezvous_raft.lab.social.trace import Trace
 
 pytestmark = pytest.mark.slow  # the package imports the drivers of its services
 

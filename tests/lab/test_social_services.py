@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from rendezvous_raft import use_context
-from rendezvous_raft.bench.local_cluster import until
-from rendezvous_raft.bench.social import services
-from rendezvous_raft.bench.social.services import COMPOSE, STORAGE, TIMELINE
-from rendezvous_raft.bench.social.trace import Trace
+from rendezvous_raft.lab.local_cluster import until
+from rendezvous_raft.lab.social import services
+from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE
+from rendezvous_raft.lab.social.trace import Trace
 from rendezvous_raft.propagation import find_context
 
 pytestmark = pytest.mark.slow

@@ -6,9 +6,12 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from rendezvous_raft.bench.channels import Channel, QueueChannel
-from rendezvous_raft.bench.traces import find_problems, summarize
-from rendezvous_raft.bench.workload import (
+from rendezvous_raft.context import RendezvousContext, current_session
+from rendezvous_raft.errors import InvalidArgument, NoLeader
+from rendezvous_raft.lab.channels import Channel, QueueChannel
+from rendezvous_raft.lab.stores.geo import GeoStoreError, GroundTruth
+from rendezvous_raft.lab.traces import find_problems, summarize
+from rendezvous_raft.lab.workload import (
     SERVICE,
     Coordination,
     Load,
@@ -19,9 +22,6 @@ from rendezvous_raft.bench.workload import (
     Workload,
     WorkloadResult,
 )
-from rendezvous_raft.context import RendezvousContext, current_session
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, GroundTruth
-from rendezvous_raft.errors import InvalidArgument, NoLeader
 from rendezvous_raft.monitor.ports import Probe
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.types import Consistency

@@ -29,9 +29,8 @@ from rendezvous_raft.client.results import (
     SubscriptionEvent,
     SubscriptionEventKind,
 )
-from rendezvous_raft.config import ConfigError
-from rendezvous_raft.devcluster.stores.embedded import EmbeddedStore, ReplicationLag
 from rendezvous_raft.errors import BranchNotFound, Disconnected, InvalidArgument
+from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.monitor.ports import (
     BranchClose,
@@ -54,7 +53,8 @@ from rendezvous_raft.monitor.settings import (
     WatchConfig,
     load_monitor_config,
 )
-from rendezvous_raft.shard_map import ShardMap
+from rendezvous_raft.protocol.shard_map import ShardMap
+from rendezvous_raft.settings.loader import ConfigError
 from rendezvous_raft.types import BranchId, Region, Service, Tag
 
 WATCH = {"service": "s", "region": "eu", "probe": {"kind": "embedded", "path": "x"}}

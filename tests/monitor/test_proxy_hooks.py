@@ -19,12 +19,12 @@ import aiohttp
 import pytest
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.config import NodeConfig
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.topology import free_ports
+from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.monitor.runner import MonitorProcess
 from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.server.build import build_server
+from rendezvous_raft.settings.node import NodeConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -70,7 +70,7 @@ class Site:
         self.directory.chmod(0o711)  # servers drop the rights of root
 
     async def start(self, kind="redis", *, node="", primary="eu"):
-        store_type = resolve_name(f"rendezvous_raft.devcluster.stores.{STORES[kind]}")
+        store_type = resolve_name(f"rendezvous_raft.lab.stores.{STORES[kind]}")
         try:
             store = store_type(self.directory, one_way_s=0.01)
             self.store = await self.stack.enter_async_context(store)

@@ -7,9 +7,9 @@ from node_bench import NodeBench, Reader, key
 from rendezvous_raft.core import groups, queries, snapshot
 from rendezvous_raft.core.commands import Command, NewBranch
 from rendezvous_raft.core.model import GroupKey
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import BranchIsClosed, BranchIsOpen, SubscriptionKey, Synced
 from rendezvous_raft.node.ports import MemberStatus
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import NodeName, Region, Role, SubscriberId
 
 GROUP = key(group="g")

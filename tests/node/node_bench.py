@@ -19,7 +19,6 @@ from rendezvous_raft.core.commands import (
     Scope,
 )
 from rendezvous_raft.core.results import BranchesClosed
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import (
     BranchClosing,
     BranchRegistration,
@@ -35,6 +34,7 @@ from rendezvous_raft.node.calls import (
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

@@ -11,10 +11,11 @@ import pytest
 from node_bench import R1, NodeBench, branch, close, failure_of
 
 from chaos.benches.virtual_time import VirtualLoop, settle
-from rendezvous_raft import errors, limits
+from rendezvous_raft import errors
 from rendezvous_raft.core.commands import ExpireRequests, Pulse
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.calls import NumberedRegistration
+from rendezvous_raft.protocol import limits
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import CommandId, RequestId
 
 

@@ -22,11 +22,11 @@ from node_bench import (
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import BeginWait, ExpireRequests, Pulse
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node import descriptions, request_stream
 from rendezvous_raft.node.calls import DescriptionQuery, RequestDescription
 from rendezvous_raft.node.descriptions import REGIONS_DESCRIBED_MAX
 from rendezvous_raft.node.subscriptions import Subscriptions
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, LeaseId, Status, Verdict
 
 

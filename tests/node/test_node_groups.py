@@ -11,7 +11,7 @@ from group_bench import Monitor, joined, names, read_all
 from node_bench import NodeBench, branch, close, failure_of, key
 
 from rendezvous_raft import errors
-from rendezvous_raft.limits import NodeLimits
+from rendezvous_raft.protocol.limits import NodeLimits
 
 
 async def test_new_branches_go_to_one_member_each(bench: NodeBench) -> None:

@@ -15,9 +15,9 @@ from rendezvous_raft import errors
 from rendezvous_raft.core import groups
 from rendezvous_raft.core.commands import ExpireRequests, JoinGroup, LeaveGroups, RenewMembers
 from rendezvous_raft.core.model import BLOCK_LEN, GroupMember
-from rendezvous_raft.limits import NodeLimits, StateLimits
 from rendezvous_raft.node.calls import BranchIsClosed, BranchIsOpen
 from rendezvous_raft.node.subscriptions import PART_LEN_MAX, SHARE_HASHES_MAX, Subscriber
+from rendezvous_raft.protocol.limits import NodeLimits, StateLimits
 from rendezvous_raft.types import BranchId, SubscriberId, Tag
 
 LEASE_S = NodeLimits().lease_ttl_ms / 1000

@@ -6,7 +6,7 @@ from group_bench import Cluster, joined, names, read_all
 from node_bench import branch
 
 from chaos.benches.virtual_time import advance
-from rendezvous_raft.limits import NodeLimits
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import Role
 
 LEASE_S = NodeLimits().lease_ttl_ms / 1000

@@ -12,7 +12,7 @@ from chaos.benches.virtual_time import advance, now_s
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import ExpireRequests, Pulse
 from rendezvous_raft.core.past import Past
-from rendezvous_raft.limits import COMMAND_BYTES_MAX, NodeLimits
+from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, NodeLimits
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.types import RequestId, Role, identity_text
 

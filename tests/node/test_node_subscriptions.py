@@ -13,10 +13,10 @@ from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Command, ExpireRequests
 from rendezvous_raft.core.model import Branch
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node import subscriptions
 from rendezvous_raft.node.calls import BranchIsClosed, BranchIsOpen, Synced
 from rendezvous_raft.node.subscriptions import PART_LEN_MAX
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, Region, RequestId, Revision, Service, Tag
 
 

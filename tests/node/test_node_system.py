@@ -7,9 +7,9 @@ import time
 
 from node_bench import NodeBench, branch
 
-from rendezvous_raft.limits import ID_ALPHABET, ID_BYTES_MAX
 from rendezvous_raft.node.ports import Clock, IdSource
 from rendezvous_raft.node.system import RandomIds, SystemClock
+from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
 
 
 def test_ids_are_never_issued_twice_and_fit_their_alphabet() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.sql import DATABASE, MysqlStore, _as_root, _run
 from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.sql import DATABASE, MysqlStore, _as_root, _run
 
 SMALL = ("--innodb-redo-log-capacity=8M", "--innodb-buffer-pool-size=64M", "--mysqlx=OFF")
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rendezvous_raft.markers import MARKER_PREFIX
 from rendezvous_raft.protocol import counters
+from rendezvous_raft.protocol.markers import MARKER_PREFIX
 
 
 def marked(store, branch_ids, prefix=MARKER_PREFIX):

@@ -29,7 +29,7 @@ from rendezvous_raft.core.commands import (
 from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

@@ -40,7 +40,7 @@ from rendezvous_raft.core.results import (
     RequestsExpired,
 )
 from rendezvous_raft.core.snapshot import digest
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import ALL_REGIONS, BranchId, CommandId, Region, Revision
 
 LATE = 1_000

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.config import load_node_config
-from rendezvous_raft.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.settings.node import load_node_config
 from scripts.check_releases import ROOT, MissingRelease, check_out, compare
 
 # The file, a text in it, its replacement, and what the gate must say.
@@ -43,7 +43,7 @@ BREAKS = [
         "python AlreadyExists: lost 'has code='conflict''",
     ),
     (
-        "rendezvous_raft/config.py",
+        "rendezvous_raft/settings/node.py",
         "    early_release:",
         "    release_early:",
         "setting node.early_release: removed",
@@ -71,7 +71,7 @@ LATER_BREAKS = [
         "setting rules.receive.cookie_max_age: removed",
     ),
     (
-        "rendezvous_raft/replicate/settings.py",
+        "rendezvous_raft/interceptor/settings.py",
         "    snapshot_every:",
         "    snapshot_after:",
         "setting replica.snapshot_every: removed",

@@ -13,7 +13,7 @@ from versions import HERE, Node, releases_with, unpack
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.context import CONTEXT_HEADER
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.geo import GeoStoreError
 
 pytestmark = [
     pytest.mark.slow,

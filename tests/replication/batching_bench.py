@@ -11,7 +11,7 @@ from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import now_s, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core.results import Applied, Nothing
-from rendezvous_raft.limits import NodeLimits
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.types import Revision
 

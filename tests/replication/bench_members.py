@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chaos.benches.raft_bench import RaftBench
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.types import NodeName, Region, Standing
 
 

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rendezvous_raft.core import commands as c
+from rendezvous_raft.protocol.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.replication.codec import (
     COMMAND_VERSION,
     WHOLE_MAX,
@@ -19,7 +20,6 @@ from rendezvous_raft.replication.codec import (
 )
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.machines import CodecError
-from rendezvous_raft.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.types import BranchKind, CommandId
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)

@@ -11,6 +11,7 @@ from typing import get_args
 import pytest
 
 from rendezvous_raft.core import commands as c
+from rendezvous_raft.protocol.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.replication.codec import (
     COMMAND_VERSION,
     decode_command,
@@ -18,7 +19,6 @@ from rendezvous_raft.replication.codec import (
     encode_command,
 )
 from rendezvous_raft.replication.entries import Entry
-from rendezvous_raft.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,

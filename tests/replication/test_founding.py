@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from rendezvous_raft import errors
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.founding import Founding
 from rendezvous_raft.replication.raft.links.greetings import Greeting
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.limits import COMMAND_BYTES_MAX, ID_BYTES_MAX
 from rendezvous_raft.node.housekeeping import PARKED_REPORTED_MAX
+from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, ID_BYTES_MAX
 from rendezvous_raft.replication.raft.links.messages import (
     FRAME_BYTES_MAX,
     FrameError,

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.benches.raft_bench import RaftBench
 from chaos.crash_points.memory_files import MemoryFiles
-from rendezvous_raft.membership import MEMBERS_MAX, MemberConfig
+from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig
 from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
 from rendezvous_raft.replication.raft.links.greetings import Greeting
 from rendezvous_raft.replication.raft.links.messages import FrameError

@@ -10,8 +10,8 @@ from batching_bench import Bench, failed
 
 from chaos.benches.virtual_time import advance, in_virtual_time, now_s, settle
 from rendezvous_raft import errors
-from rendezvous_raft.limits import COMMAND_BYTES_MAX
 from rendezvous_raft.node.ports import HURRY_S
+from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX
 
 
 @in_virtual_time

@@ -13,7 +13,7 @@ import pytest
 from chaos.crash_points.memory_files import Crash, MemoryFiles
 from rendezvous_raft.core import snapshot as core_snapshot
 from rendezvous_raft.core.commands import RegisterRequest
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.log.directory import Unfinished, lock_directory

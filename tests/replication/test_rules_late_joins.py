@@ -11,7 +11,7 @@ import pytest
 from bench_members import cluster, standing
 
 from chaos.benches.raft_bench import Letter, RaftBench
-from rendezvous_raft.membership import MemberConfig
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP, decode_membership
 from rendezvous_raft.types import NodeName, Standing
 

@@ -14,7 +14,7 @@ from bench_members import add, agreed, agreed_among, cluster, newcomer, remove, 
 from chaos.benches.raft_bench import Letter, RaftBench
 from chaos.benches.virtual_time import advance, in_virtual_time, settle
 from rendezvous_raft import errors
-from rendezvous_raft.membership import AddMember, MemberConfig, Membership
+from rendezvous_raft.protocol.membership import AddMember, MemberConfig, Membership
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.log.durable_log import DiskFull, StorageError
 from rendezvous_raft.replication.raft.log.metadata import Birth

@@ -10,7 +10,7 @@ from bench_members import add, agreed, agreed_among, cluster, seat, standing
 
 from chaos.benches.raft_bench import NEW_NUMBER, Letter, RaftBench
 from rendezvous_raft import errors
-from rendezvous_raft.membership import RemoveMember
+from rendezvous_raft.protocol.membership import RemoveMember
 from rendezvous_raft.replication.raft.leadership_transfer import choose_successor
 from rendezvous_raft.replication.raft.member_changes import membership_after
 from rendezvous_raft.replication.raft.rules.raft import JoinRequest

@@ -11,9 +11,9 @@ from scripted_node import ScriptedNode
 
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.server.build import Metrics, assemble_server, bind_ports
 from rendezvous_raft.server.process.lifecycle import Server
+from rendezvous_raft.settings.node import NodeConfig
 
 CLOCK_STOPPED = {"pulse_interval_ms": 60_000, "lease_ttl_ms": 120_000}
 """Limits with which only the calls of a test change the state. Otherwise, the node also writes to

@@ -8,7 +8,7 @@ import sys
 
 PROGRAM = """
 import sys
-from rendezvous_raft.config import load_node_config
+from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.server.main import run_node
 
 def announce(notice):

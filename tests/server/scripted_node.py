@@ -16,8 +16,6 @@ from rendezvous_raft.core.results import (
     RequestRegistered,
 )
 from rendezvous_raft.errors import Draining
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MembershipChange
 from rendezvous_raft.node.calls import (
     BranchClosing,
     BranchRegistration,
@@ -35,7 +33,9 @@ from rendezvous_raft.node.calls import (
 )
 from rendezvous_raft.node.node import NodeStatistics
 from rendezvous_raft.node.ports import ClusterStatus, MemberStatus, SnapshotInfo
-from rendezvous_raft.shard_map import HOME, ShardMap
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MembershipChange
+from rendezvous_raft.protocol.shard_map import HOME, ShardMap
 from rendezvous_raft.types import BranchId, RequestId, Revision, Role, Status, WaitOutcome
 
 MEMBERS = (

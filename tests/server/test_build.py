@@ -22,14 +22,14 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.main import warn_of_risks
 from rendezvous_raft.server.process.lifecycle import Server
+from rendezvous_raft.settings.node import NodeConfig
 
 FAILING_DISK = """
 import errno, os
-from rendezvous_raft import syncing
+from rendezvous_raft.system import syncing
 sync = syncing.sync_content
 
 def fdatasync(descriptor):

@@ -26,7 +26,7 @@ from rendezvous_raft.server.main import OBJECTS_BETWEEN_COLLECTIONS
 # A node without a collector, which tells at a signal what one would have had to find.
 WITHOUT_A_COLLECTOR = """
 import collections, gc, json, signal, sys
-from rendezvous_raft.config import load_node_config
+from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.server.main import run_node
 
 def tell(*_):

@@ -12,7 +12,6 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
-from rendezvous_raft.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.node.calls import (
     BranchIsClosed,
     BranchIsOpen,
@@ -25,6 +24,7 @@ from rendezvous_raft.node.calls import (
     Synced,
     WaitAnswer,
 )
+from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,

@@ -19,9 +19,9 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import Address
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.server import descriptors
+from rendezvous_raft.settings.addresses import Address
 
 LIMIT = 700
 OWN_LIMIT = 8 * LIMIT

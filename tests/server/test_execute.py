@@ -21,7 +21,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.core.results import BranchesClosed, CloseOutcome
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.metadata_service import rpcs

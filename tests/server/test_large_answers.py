@@ -10,7 +10,6 @@ from front_end import FrontEnd, failure_of
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.node.calls import (
     BranchIsOpen,
     CheckAnswer,
@@ -18,6 +17,7 @@ from rendezvous_raft.node.calls import (
     RegionsAnswer,
 )
 from rendezvous_raft.node.ports import MemberStatus
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.types import Revision, Status
 
 NAMES = tuple(f"{i:0>128}" for i in range(9_000))

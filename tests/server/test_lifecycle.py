@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.server.build import build_server
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.types import Role
 
 WAIT = pb.WaitRequestRequest(request_id="r")

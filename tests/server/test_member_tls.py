@@ -18,13 +18,13 @@ from structlog.testing import capture_logs
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.observability.logs import get_logger
 from rendezvous_raft.observability.metrics import MetricsRegistry, SecurityMetrics
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.main import warn_of_risks
 from rendezvous_raft.server.process.lifecycle import Server
 from rendezvous_raft.server.process.security import LinkReports
+from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import Authority, CertificateSpec, IssuedCertificate
 from rendezvous_raft.tls.certificates import read_certificates
 

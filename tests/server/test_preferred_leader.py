@@ -15,10 +15,10 @@ from click.testing import CliRunner
 
 from deploy.aws.cluster import Cluster
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.config import NodeConfig
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
+from rendezvous_raft.settings.node import NodeConfig
 
 
 async def rendezvous(*words: str) -> str:

@@ -21,10 +21,10 @@ from chaos.benches.fake_clock import WALL_BEGIN_MS
 from chaos.simulation.loop import ProcessLoop
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.core.results import Applied
-from rendezvous_raft.limits import NodeLimits
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import IdSource, SilentObserver
 from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.server.api import metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter

@@ -17,18 +17,18 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.core import invariants, snapshot
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.node.calls import Freshness, SubscriptionKey
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
+from rendezvous_raft.protocol.shard_map import HOME, request_id_in
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.local import LocalReplicator
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import shard_service
 from rendezvous_raft.server.api.metadata_service import MetadataService
-from rendezvous_raft.shard_map import HOME, request_id_in
 
 MINUTE, HOUR, DAY = 60, 3_600, 86_400
 LIMITS = NodeLimits(pulse_elapsed_ms_max=DAY * 1000, entry_pace_ms_max=0)

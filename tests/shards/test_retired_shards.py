@@ -15,7 +15,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core import hand_over, invariants, snapshot
 from rendezvous_raft.core.commands import AdoptPart, CloseBranches, RegisterRequest
 from rendezvous_raft.core.results import Reason
-from rendezvous_raft.limits import COMMAND_BYTES_MAX
+from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX
 
 AGES = [0, 11 * MINUTE, 3 * HOUR, 5 * DAY]
 DAMAGES = [b"", b"9" * 30, b"null,", b"[],", b"\\ud800", b"\xff", b"-", b"e999", b"z"]

@@ -15,7 +15,7 @@ from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.core import hand_over
 from rendezvous_raft.core.commands import EVIDENCE_VERSION
 from rendezvous_raft.core.past import time_in
-from rendezvous_raft.shard_map import HOME, ShardState, request_id_in, shard_of
+from rendezvous_raft.protocol.shard_map import HOME, ShardState, request_id_in, shard_of
 
 ULID = "01MAR40A7K28WFQACX19J8WJYF"
 NEVER = float("inf")

@@ -13,7 +13,7 @@ from shard_world import HOUR, MINUTE, World
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import hand_over
-from rendezvous_raft.shard_map import HOME, ShardMap, shard_of
+from rendezvous_raft.protocol.shard_map import HOME, ShardMap, shard_of
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,8 @@ import pytest
 from pydantic import TypeAdapter
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, LinkedStore
 from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.stores.geo import GeoStoreError, LinkedStore
 from rendezvous_raft.monitor.ports import FollowingProbe, PendingBranch, Probe, ProbeResult
 from rendezvous_raft.monitor.settings import ProbeConfig, ProbeSettings
 from rendezvous_raft.types import BranchId, Service

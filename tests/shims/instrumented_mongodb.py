@@ -44,9 +44,9 @@ from rendezvous_raft.instrument import (
 )
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
-from rendezvous_raft.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
 from rendezvous_raft.tracking.flavors import resolved

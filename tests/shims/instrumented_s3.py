@@ -16,10 +16,10 @@ from botocore.exceptions import ClientError
 from contract import find, in_thread, probe_in
 
 from rendezvous_raft import DeadlineExceeded
-from rendezvous_raft.devcluster.stores.s3 import S3Store
 from rendezvous_raft.instrument import NotSupported, Rule, suppress
 from rendezvous_raft.instrument.s3 import S3Instrumentor
-from rendezvous_raft.markers import S3_BRANCHES, s3_marker_key
+from rendezvous_raft.lab.stores.s3 import S3Store
+from rendezvous_raft.protocol.markers import S3_BRANCHES, s3_marker_key
 from rendezvous_raft.shims.s3 import S3Shim
 from rendezvous_raft.testing import TestServer
 

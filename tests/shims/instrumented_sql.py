@@ -17,9 +17,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, rela
 from transactions import markers, run
 
 from rendezvous_raft import DeadlineExceeded, Unavailable
-from rendezvous_raft.devcluster.stores.sql import SqlStore
 from rendezvous_raft.instrument import Rule, suppress
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
+from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.shims.sql import SqlShim
 from rendezvous_raft.shims.tracking import WRITTEN, confirm_writes
 from rendezvous_raft.testing import TestServer

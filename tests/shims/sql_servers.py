@@ -13,12 +13,12 @@ from uuid import uuid4
 import pytest
 from contract import SERVICE, find, wait_until_found
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.sql import SqlStore
-from rendezvous_raft.markers import MARKER_TTL_S
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes import sql as probes_sql
 from rendezvous_raft.monitor.probes.sql import SqlProbe, create_marker_table, delete_old_markers
+from rendezvous_raft.protocol.markers import MARKER_TTL_S
 from rendezvous_raft.types import BranchId
 
 SPARE_S = 30

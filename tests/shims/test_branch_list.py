@@ -8,7 +8,7 @@ import time
 import pytest
 
 from rendezvous_raft import Unavailable
-from rendezvous_raft.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
+from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
 from rendezvous_raft.shims.branch_list import (
     MarkerOverflow,
     Pruner,

@@ -21,8 +21,7 @@ from pymongo.monitoring import (
     CommandSucceededEvent,
 )
 
-from rendezvous_raft.devcluster.stores.mongodb import DATABASE, MongoDbStore
-from rendezvous_raft.markers import BRANCHES_PER_ITEM_MAX
+from rendezvous_raft.lab.stores.mongodb import DATABASE, MongoDbStore
 from rendezvous_raft.monitor.ports import (
     FollowingProbe,
     ListingProbe,
@@ -30,6 +29,7 @@ from rendezvous_raft.monitor.ports import (
     ProbeMisconfigured,
 )
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
+from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX
 from rendezvous_raft.shims.branch_list import MarkerOverflow
 from rendezvous_raft.shims.mongodb import AsyncMongoDbShim, MongoDbShim, NoMatch
 from rendezvous_raft.testing import TestServer

@@ -32,11 +32,11 @@ from transactions import (
 )
 
 from rendezvous_raft import Client
-from rendezvous_raft.devcluster.stores.sql import MysqlStore, SqlStore
-from rendezvous_raft.markers import Layout
+from rendezvous_raft.lab.stores.sql import MysqlStore, SqlStore
 from rendezvous_raft.monitor.ports import ListingProbe, ProbeError
 from rendezvous_raft.monitor.probes.mysql import mysql_probe
 from rendezvous_raft.monitor.settings import MysqlProbeConfig
+from rendezvous_raft.protocol.markers import Layout
 from rendezvous_raft.shims.sql import SqlShim
 from rendezvous_raft.testing import TestServer
 

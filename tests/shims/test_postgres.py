@@ -43,7 +43,7 @@ from transactions import (
     sqlalchemy_async,
 )
 
-from rendezvous_raft.devcluster.stores.sql import PostgresStore, SqlStore
+from rendezvous_raft.lab.stores.sql import PostgresStore, SqlStore
 from rendezvous_raft.monitor.probes.postgres import postgres_probe
 from rendezvous_raft.shims.sql import SqlShim
 from rendezvous_raft.testing import TestServer

@@ -17,9 +17,9 @@ import pytest_asyncio
 import trustme
 from contract import SERVICE, find, run_store, wait_until_found
 
-from rendezvous_raft.devcluster.stores.mongodb import MongoDbStore
-from rendezvous_raft.devcluster.stores.redis import RedisStore
-from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore
+from rendezvous_raft.lab.stores.mongodb import MongoDbStore
+from rendezvous_raft.lab.stores.redis import RedisStore
+from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer

@@ -18,10 +18,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from rendezvous_raft import Client
-from rendezvous_raft.devcluster.stores.redis import RedisStore
-from rendezvous_raft.markers import MARKER_TTL_S, Layout, marker_key
+from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.monitor.probes.redis import RedisProbe
 from rendezvous_raft.monitor.settings import RedisProbeConfig
+from rendezvous_raft.protocol.markers import MARKER_TTL_S, Layout, marker_key
 from rendezvous_raft.shims.branch_list import UNKNOWN
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.testing import TestServer

@@ -19,13 +19,13 @@ from instrumented_s3 import InstrumentationContract
 from original import LAYOUTS, close_as_original
 
 from rendezvous_raft import Client
-from rendezvous_raft.devcluster.stores.s3 import S3Store
-from rendezvous_raft.markers import Layout
+from rendezvous_raft.lab.stores.s3 import S3Store
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import ListingProbe, PendingBranch, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.aws import AwsCalls
 from rendezvous_raft.monitor.probes.s3 import S3Probe, prepare_bucket
 from rendezvous_raft.monitor.settings import S3ProbeConfig
+from rendezvous_raft.protocol.markers import Layout
 from rendezvous_raft.shims.branch_list import MarkerOverflow
 from rendezvous_raft.shims.s3 import S3Shim
 from rendezvous_raft.testing import TestServer

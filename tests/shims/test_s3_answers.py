@@ -11,7 +11,7 @@ import pytest
 from botocore.exceptions import ClientError
 from moto import mock_aws
 
-from rendezvous_raft.markers import S3_BRANCHES
+from rendezvous_raft.protocol.markers import S3_BRANCHES
 from rendezvous_raft.shims.branch_list import ATTEMPTS_MAX, UNKNOWN, MarkerOverflow, WriteConflict
 from rendezvous_raft.shims.s3 import METADATA_BYTES_MAX, S3Shim
 from rendezvous_raft.testing import TestServer

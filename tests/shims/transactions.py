@@ -16,7 +16,7 @@ from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from rendezvous_raft.devcluster.stores.sql import SqlStore
+from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.monitor.probes.sql import SqlServer
 from rendezvous_raft.protocol.horizon import NOTE
 from rendezvous_raft.shims.sql import AsyncSqlShim, SqlShim

@@ -14,7 +14,7 @@ from planted_bugs import Kind, Plant
 
 from chaos.simulation.profile import Profile
 from chaos.simulation.world import World
-from rendezvous_raft.membership import Membership
+from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.raft import member_changes
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.rules.journal import Journal

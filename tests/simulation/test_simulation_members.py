@@ -10,8 +10,8 @@ from membership_bugs import changes_come_before_the_term_has_begun
 
 from chaos.simulation.host import Host
 from chaos.simulation.world import World
-from rendezvous_raft.limits import RaftTimers
-from rendezvous_raft.membership import AddMember, MembershipChange, RemoveMember
+from rendezvous_raft.protocol.limits import RaftTimers
+from rendezvous_raft.protocol.membership import AddMember, MembershipChange, RemoveMember
 from rendezvous_raft.types import NodeName, Standing
 
 STEP_S = 0.0002

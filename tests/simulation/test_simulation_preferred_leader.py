@@ -17,7 +17,7 @@ from by_hand import cluster, fill_disk, isolate, reconnect, term, write
 from chaos.simulation.host import Host
 from chaos.simulation.world import World
 from rendezvous_raft import errors
-from rendezvous_raft.membership import RemoveMember
+from rendezvous_raft.protocol.membership import RemoveMember
 from rendezvous_raft.types import NodeName
 
 REGIONS = ("eu", "us", "ap")

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from tidy.tree import PACKAGE, Finding, Source, Tree
 
-EXPLAINED = ("core", "node", "replication", "monitor", "shims", "instrument", "replicate")
+EXPLAINED = ("core", "node", "replication", "monitor", "shims", "instrument", "interceptor")
 SCRIPT = re.compile(rf'^\w+ = "({PACKAGE}[\w.]*):\w+"', re.MULTILINE)
 LATE_IMPORT = re.compile(r"\.?[a-z_][\w.]*(:\w+)?")
 # What users, tests and programs of others start from.

@@ -28,7 +28,7 @@ from visibility_world import DAY, HOUR, MINUTE
 
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
-from rendezvous_raft.limits import CONTEXT_BRANCHES_MAX
+from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
 from rendezvous_raft.tracking import needs, origins, reads, writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

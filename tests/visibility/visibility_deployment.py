@@ -19,9 +19,9 @@ from rendezvous_raft.client import background, evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import arrivals
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.markers import BESIDE
 from rendezvous_raft.propagation import calls, cookie
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.tracking import needs, reads, registrar, writes
 from rendezvous_raft.tracking.origins import Origin
 from rendezvous_raft.tracking.sources import Source, Witness

@@ -18,12 +18,12 @@ from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.core import invariants, snapshot
-from rendezvous_raft.limits import NodeLimits
-from rendezvous_raft.membership import MemberConfig
 from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.local import LocalReplicator
 from rendezvous_raft.replication.store import STORE

@@ -6,7 +6,7 @@ import math
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from rendezvous_raft import inputs
+from rendezvous_raft.settings import inputs
 
 UNITS = {"shard": "changes", "gateway": "calls", "monitor": "closes"}
 """What each kind of instance counts. A change is a branch registered, or closed in one region."""

@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
-from rendezvous_raft.config import Address
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
+from rendezvous_raft.admin.scaling.policy import Shards
 from rendezvous_raft.observability.metrics import CONTENT_TYPE, MetricsRegistry
-from rendezvous_raft.scaling.ceilings import Ceilings
-from rendezvous_raft.scaling.policy import Shards
+from rendezvous_raft.settings.addresses import Address
 
 
 class ScalerMetrics:

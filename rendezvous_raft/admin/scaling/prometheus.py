@@ -8,7 +8,7 @@ from typing import Any
 
 import aiohttp
 
-from rendezvous_raft.urls import hide_passwords
+from rendezvous_raft.settings.urls import hide_passwords
 
 TIMEOUT_S = 10.0
 _NODE = "(job, instance)"

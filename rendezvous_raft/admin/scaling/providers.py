@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from rendezvous_raft.config import Address
+from rendezvous_raft.settings.addresses import Address
 
 COMMAND_TIMEOUT_S = 1_800.0
 """Time for a provider to create machines and to install them."""

@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict
 
+from rendezvous_raft.admin.scaling.metrics import ScalerMetrics
+from rendezvous_raft.admin.scaling.policy import Policy, Shards, Step, decide, has_spare
+from rendezvous_raft.admin.scaling.prometheus import NoMetrics, Prometheus
+from rendezvous_raft.admin.scaling.providers import Provider
 from rendezvous_raft.client.shard_admin import ShardAdmin, ShardDescription
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.observability.logs import get_logger
-from rendezvous_raft.scaling.metrics import ScalerMetrics
-from rendezvous_raft.scaling.policy import Policy, Shards, Step, decide, has_spare
-from rendezvous_raft.scaling.prometheus import NoMetrics, Prometheus
-from rendezvous_raft.scaling.providers import Provider
-from rendezvous_raft.shard_map import HOME, Shard, ShardState
+from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardState
 from rendezvous_raft.types import identity_text
 
 LEASE_INTERVALS = 4

@@ -32,7 +32,7 @@ from rendezvous_raft.instrument.sql.prepared import Prepared
 from rendezvous_raft.instrument.sql.privileges import Doubt
 from rendezvous_raft.instrument.sql.state import Outcome, State
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
-from rendezvous_raft.markers import BESIDE
+from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.flavors import run_now

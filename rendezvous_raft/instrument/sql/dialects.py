@@ -11,9 +11,9 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from rendezvous_raft.limits import GENERATED_ID
-from rendezvous_raft.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.limits import GENERATED_ID
+from rendezvous_raft.protocol.markers import HORIZON_COMMENT, MARKER_TABLE, MARKER_TTL_S
 
 BATCH_CHARACTERS_MAX = 4_000
 """The length of a list of literals. A statement has it up to three times."""

@@ -18,33 +18,6 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from rendezvous_raft.bench.channels import CHANNELS
-from rendezvous_raft.bench.demo_report import find_warnings
-from rendezvous_raft.bench.post_notification import (
-    BenchmarkSettings,
-    CombinationReport,
-    Fault,
-    find_obstacle,
-    measure,
-)
-from rendezvous_raft.bench.post_notification_plots import draw_plots
-from rendezvous_raft.bench.post_notification_report import (
-    SYSTEMS,
-    BenchmarkDirectory,
-    caption,
-    label,
-    load_rounds,
-    pool,
-    result_fields,
-    save,
-    save_results,
-    why_missing,
-)
-from rendezvous_raft.bench.run_files import CHANNEL_ALIASES, DATASTORE_ALIASES
-from rendezvous_raft.bench.traces import RunSummary
-from rendezvous_raft.bench.trial import LINKED_DATASTORES, Mode, Progress
-from rendezvous_raft.bench.workload import Load
-from rendezvous_raft.cli import bench_cluster
 from rendezvous_raft.cli.output import OutputFormat, Table
 from rendezvous_raft.cli.session import (
     ExitCode,
@@ -56,15 +29,42 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.cli.trials import (
+from rendezvous_raft.lab.channels import CHANNELS
+from rendezvous_raft.lab.commands import cluster as bench_cluster
+from rendezvous_raft.lab.commands.trials import (
     latencies_of,
     load_options,
     region_options,
     run_in_directory,
 )
-from rendezvous_raft.devcluster.stores.geo import POSTS_MAX
-from rendezvous_raft.installation import install_command
+from rendezvous_raft.lab.demo_report import find_warnings
+from rendezvous_raft.lab.post_notification import (
+    BenchmarkSettings,
+    CombinationReport,
+    Fault,
+    find_obstacle,
+    measure,
+)
+from rendezvous_raft.lab.post_notification_plots import draw_plots
+from rendezvous_raft.lab.post_notification_report import (
+    SYSTEMS,
+    BenchmarkDirectory,
+    caption,
+    label,
+    load_rounds,
+    pool,
+    result_fields,
+    save,
+    save_results,
+    why_missing,
+)
+from rendezvous_raft.lab.run_files import CHANNEL_ALIASES, DATASTORE_ALIASES
+from rendezvous_raft.lab.stores.geo import POSTS_MAX
+from rendezvous_raft.lab.traces import RunSummary
+from rendezvous_raft.lab.trial import LINKED_DATASTORES, Mode, Progress
+from rendezvous_raft.lab.workload import Load
 from rendezvous_raft.observability.logs import configure_logs
+from rendezvous_raft.system.installation import install_command
 
 BODY_BYTES_MAX = 16 * 2**20
 RUNS = 10

@@ -14,12 +14,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from rendezvous_raft.bench import capacity
-from rendezvous_raft.bench.ceilings import measure_ceilings, measure_gateway
-from rendezvous_raft.bench.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
-from rendezvous_raft.bench.post_notification_report import BenchmarkDirectory
-from rendezvous_raft.bench.report import Report, cell, heading
-from rendezvous_raft.bench.trial import Progress
+from rendezvous_raft.admin.figures import cell
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -30,11 +25,17 @@ from rendezvous_raft.cli.session import (
     same_command,
     session_of,
 )
-from rendezvous_raft.cli.trials import latencies_of, region_options, run_in_directory
-from rendezvous_raft.devcluster.stores.geo import POSTS_MAX
-from rendezvous_raft.devcluster.stores.process import find_program
-from rendezvous_raft.installation import install_command
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX, REGIONS_PER_CALL_MAX, StateLimits
+from rendezvous_raft.lab import capacity
+from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway
+from rendezvous_raft.lab.commands.trials import latencies_of, region_options, run_in_directory
+from rendezvous_raft.lab.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
+from rendezvous_raft.lab.post_notification_report import BenchmarkDirectory
+from rendezvous_raft.lab.report import Report, heading
+from rendezvous_raft.lab.stores.geo import POSTS_MAX
+from rendezvous_raft.lab.stores.process import find_program
+from rendezvous_raft.lab.trial import Progress
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, REGIONS_PER_CALL_MAX, StateLimits
+from rendezvous_raft.system.installation import install_command
 
 OUTSTANDING_MAX = 10_000
 PACKAGES = {"redis-server": "redis-server", "etcd": "etcd-server", "h2load": "nghttp2-client"}
@@ -294,7 +295,7 @@ def replicate(*, duration: float, app_sleep: float, output_dir: Path, **options:
     with three replicas. Also measures requests for which it does nothing. Fails if the files of the
     replicas differ at the end.
     """
-    from rendezvous_raft.bench.replicated_log import measure_replication  # noqa: PLC0415 - slow
+    from rendezvous_raft.lab.replicated_log import measure_replication  # noqa: PLC0415 - slow
 
     _run(measure_replication, output_dir, seconds=duration, app_sleep_s=app_sleep, **options)
 
@@ -332,7 +333,7 @@ def social(
     latencies = latencies_of(rtt_ms, regions)
     if not 1 <= min(rate) * duration <= max(rate) * duration <= POSTS_MAX:
         raise click.UsageError(f"--rate times --duration must be 1 to {POSTS_MAX} requests")
-    from rendezvous_raft.bench.social import measure  # noqa: PLC0415 - needs the extra `demo`
+    from rendezvous_raft.lab.social import measure  # noqa: PLC0415 - needs the extra `demo`
 
     _run(
         measure.measure_social,

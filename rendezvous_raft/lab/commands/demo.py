@@ -9,15 +9,7 @@ from pathlib import Path
 
 import click
 
-from rendezvous_raft.bench.demo import run_demo
-from rendezvous_raft.bench.demo_report import (
-    DemoReport,
-    DemoSettings,
-    plot_demo,
-    report_fields,
-)
-from rendezvous_raft.bench.traces import Distribution, RunSummary
-from rendezvous_raft.bench.trial import DATASTORES
+from rendezvous_raft.admin.figures import Distribution
 from rendezvous_raft.cli.dev import EVENT_TEXTS
 from rendezvous_raft.cli.output import OutputFormat, Table
 from rendezvous_raft.cli.session import (
@@ -28,9 +20,23 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.cli.trials import latencies_of, load_options, region_options, run_in_directory
-from rendezvous_raft.installation import install_command
+from rendezvous_raft.lab.commands.trials import (
+    latencies_of,
+    load_options,
+    region_options,
+    run_in_directory,
+)
+from rendezvous_raft.lab.demo import run_demo
+from rendezvous_raft.lab.demo_report import (
+    DemoReport,
+    DemoSettings,
+    plot_demo,
+    report_fields,
+)
+from rendezvous_raft.lab.traces import RunSummary
+from rendezvous_raft.lab.trial import DATASTORES
 from rendezvous_raft.observability.logs import configure_logs
+from rendezvous_raft.system.installation import install_command
 
 P99_PER_MEDIAN = 2.5
 """Default of --lag-p99-ms for the embedded store, as a multiple of the median."""

@@ -11,14 +11,14 @@ from typing import Any, Self, TypeVar
 
 import click
 
-from rendezvous_raft.bench.trial import Progress
 from rendezvous_raft.cli.dev import STOP_SIGNALS, parse_latencies, parse_names
 from rendezvous_raft.cli.session import ExitCode, Session, fail
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeFailed
-from rendezvous_raft.devcluster.stores.geo import POSTS_MAX, GeoStoreError
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.lab.stores.geo import POSTS_MAX, GeoStoreError
+from rendezvous_raft.lab.trial import Progress
 
 DEFAULT_RTT_MS = {"eu-us": 80.0, "eu-ap": 160.0, "us-ap": 140.0}
 OTHER_RTT_MS = 80.0

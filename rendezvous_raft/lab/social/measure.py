@@ -7,16 +7,16 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from rendezvous_raft.bench.local_cluster import until
-from rendezvous_raft.bench.report import Report
-from rendezvous_raft.bench.social.figures import BASELINE, KILLED, NCC, RENDEZVOUS, Run, summarize
-from rendezvous_raft.bench.social.network import READY_TIMEOUT_S, SocialNetwork
-from rendezvous_raft.bench.trial import move_leader
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.topology import RegionLatencies
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.lab.local_cluster import until
+from rendezvous_raft.lab.report import Report
+from rendezvous_raft.lab.social.figures import BASELINE, KILLED, NCC, RENDEZVOUS, Run, summarize
+from rendezvous_raft.lab.social.network import READY_TIMEOUT_S, SocialNetwork
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.trial import move_leader
 from rendezvous_raft.monitor.ports import ProbeError
+from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 WAIT_S = 60.0
 WAIT_S_BY_LINE = {BASELINE: None, NCC: 0.0, RENDEZVOUS: WAIT_S, KILLED: WAIT_S}

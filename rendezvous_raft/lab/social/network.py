@@ -15,16 +15,16 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from rendezvous_raft.bench.broker_channels import RabbitMqChannel
-from rendezvous_raft.bench.channels import STREAM
-from rendezvous_raft.bench.social import process
-from rendezvous_raft.bench.social.services import COMPOSE, STORAGE, TIMELINE, Post
-from rendezvous_raft.bench.social.trace import Trace
 from rendezvous_raft.devcluster.cluster import MONITOR, monitor_command
 from rendezvous_raft.devcluster.node_process import NodeProcess
-from rendezvous_raft.devcluster.stores.redis import RedisServer
-from rendezvous_raft.devcluster.stores.sql import PostgresStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports, monitor_toml
+from rendezvous_raft.lab.broker_channels import RabbitMqChannel
+from rendezvous_raft.lab.channels import STREAM
+from rendezvous_raft.lab.social import process
+from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE, Post
+from rendezvous_raft.lab.social.trace import Trace
+from rendezvous_raft.lab.stores.redis import RedisServer
+from rendezvous_raft.lab.stores.sql import PostgresStore
 
 READY_TIMEOUT_S = 120.0
 RESPONSE_TIMEOUT_S = 60.0

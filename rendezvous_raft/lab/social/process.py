@@ -17,11 +17,11 @@ import uvloop
 from aiohttp import web
 from redis.asyncio import BlockingConnectionPool, Redis
 
-from rendezvous_raft.bench.social import services
-from rendezvous_raft.bench.social.services import COMPOSE, STORAGE, TIMELINE, Post
-from rendezvous_raft.bench.social.trace import Trace
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.context import RendezvousContext
+from rendezvous_raft.lab.social import services
+from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE, Post
+from rendezvous_raft.lab.social.trace import Trace
 
 DATABASE_CONNECTIONS = 8
 PARENT_POLL_INTERVAL_S = 0.5

@@ -28,11 +28,11 @@ import aiohttp
 import asyncpg
 from redis.asyncio import Redis
 
-from rendezvous_raft.bench.social.trace import Trace
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
 from rendezvous_raft.context import FIRST_REVISION, RendezvousContext, use_context
 from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.lab.social.trace import Trace
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.shims.sql import AsyncSqlShim
 

@@ -24,19 +24,19 @@ from boto3.dynamodb.types import Binary
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.process import StoreProcess, find_program
-from rendezvous_raft.devcluster.stores.reusable import ReusableStore, listed
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
-from rendezvous_raft.markers import (
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.process import StoreProcess, find_program
+from rendezvous_raft.lab.stores.reusable import ReusableStore, listed
+from rendezvous_raft.monitor.ports import Probe
+from rendezvous_raft.monitor.probes.aws import THREADS_MAX, AwsCalls
+from rendezvous_raft.monitor.probes.dynamodb import DynamoDbProbe
+from rendezvous_raft.protocol.markers import (
     DYNAMODB_BRANCH,
     DYNAMODB_BRANCHES,
     dynamodb_index,
     encode_dynamodb_item,
 )
-from rendezvous_raft.monitor.ports import Probe
-from rendezvous_raft.monitor.probes.aws import THREADS_MAX, AwsCalls
-from rendezvous_raft.monitor.probes.dynamodb import DynamoDbProbe
 from rendezvous_raft.shims.dynamodb import mark, write_marked
 
 AWS_REGIONS = ("eu-west-1", "us-east-1")

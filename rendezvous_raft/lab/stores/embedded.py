@@ -22,7 +22,7 @@ from random import Random
 from statistics import NormalDist
 from typing import TypeVar
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, GroundTruth
+from rendezvous_raft.lab.stores.geo import GeoStoreError, GroundTruth
 from rendezvous_raft.monitor.pacing import Wakeup
 from rendezvous_raft.monitor.ports import Probe
 from rendezvous_raft.monitor.probes.embedded import EmbeddedProbe

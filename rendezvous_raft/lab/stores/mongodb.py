@@ -16,13 +16,13 @@ from typing import Any
 from pymongo import AsyncMongoClient
 from pymongo.errors import PyMongoError
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.process import StoreProcess, find_program
-from rendezvous_raft.devcluster.stores.reusable import ReusableStore, listed
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
-from rendezvous_raft.markers import MARKER_TABLE, MONGODB_INDEX, ListedBranch
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.process import StoreProcess, find_program
+from rendezvous_raft.lab.stores.reusable import ReusableStore, listed
 from rendezvous_raft.monitor.ports import Probe
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe
+from rendezvous_raft.protocol.markers import MARKER_TABLE, MONGODB_INDEX, ListedBranch
 from rendezvous_raft.shims.mongodb import Update, run_async
 
 ANSWER_TIMEOUT_MS = 5_000

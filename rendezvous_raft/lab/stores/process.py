@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
 from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.stores.geo import GeoStoreError
 
 READY_TIMEOUT_S = 240.0
 """RabbitMQ needs more than a minute on a busy machine. A server that exits is noticed at once."""

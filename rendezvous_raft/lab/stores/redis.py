@@ -20,10 +20,10 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, VisibilityPoller
-from rendezvous_raft.devcluster.stores.process import StoreProcess
-from rendezvous_raft.devcluster.stores.replicated import ReplicatedStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.stores.geo import GeoStoreError, VisibilityPoller
+from rendezvous_raft.lab.stores.process import StoreProcess
+from rendezvous_raft.lab.stores.replicated import ReplicatedStore
 from rendezvous_raft.monitor.ports import Probe
 from rendezvous_raft.monitor.probes.redis import RedisProbe
 from rendezvous_raft.shims.redis import add_marker

@@ -13,8 +13,8 @@ from contextlib import AsyncExitStack
 from typing import Self
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, GroundTruth
 from rendezvous_raft.devcluster.topology import LOOPBACK
+from rendezvous_raft.lab.stores.geo import GeoStoreError, GroundTruth
 from rendezvous_raft.monitor.pacing import raise_if_cancelled
 from rendezvous_raft.monitor.ports import Probe
 

@@ -12,10 +12,10 @@ from abc import abstractmethod
 from pathlib import Path
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
-from rendezvous_raft.devcluster.stores.geo import GroundTruth, VisibilityPoller
-from rendezvous_raft.devcluster.stores.replicated import ReplicatedStore
 from rendezvous_raft.devcluster.topology import LOOPBACK
-from rendezvous_raft.markers import ListedBranch
+from rendezvous_raft.lab.stores.geo import GroundTruth, VisibilityPoller
+from rendezvous_raft.lab.stores.replicated import ReplicatedStore
+from rendezvous_raft.protocol.markers import ListedBranch
 
 FIRST_WRITE_TIMEOUT_S = 60.0
 FIRST_WRITE_PAUSE_S = 0.1

@@ -22,10 +22,10 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.process import StoreProcess, find_program
-from rendezvous_raft.devcluster.stores.reusable import ReusableStore, listed
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.process import StoreProcess, find_program
+from rendezvous_raft.lab.stores.reusable import ReusableStore, listed
 from rendezvous_raft.monitor.probes.aws import THREADS_MAX, AwsCalls
 from rendezvous_raft.monitor.probes.s3 import S3Probe
 from rendezvous_raft.shims.s3 import MarkedPut, locate

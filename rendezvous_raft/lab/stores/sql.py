@@ -16,10 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
 
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError, VisibilityPoller
-from rendezvous_raft.devcluster.stores.process import StoreProcess
-from rendezvous_raft.devcluster.stores.replicated import ReplicatedStore
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.stores.geo import GeoStoreError, VisibilityPoller
+from rendezvous_raft.lab.stores.process import StoreProcess
+from rendezvous_raft.lab.stores.replicated import ReplicatedStore
 from rendezvous_raft.monitor.ports import Probe, ProbeError
 from rendezvous_raft.monitor.probes.mysql import MysqlServer, mysql_probe
 from rendezvous_raft.monitor.probes.postgres import PostgresServer, postgres_probe

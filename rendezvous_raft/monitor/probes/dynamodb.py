@@ -22,7 +22,16 @@ from typing import Any
 import structlog
 from botocore.exceptions import ClientError, ParamValidationError
 
-from rendezvous_raft.markers import (
+from rendezvous_raft.monitor.ports import (
+    Marker,
+    MarkersNotListed,
+    PendingBranch,
+    ProbeError,
+    ProbeMisconfigured,
+    ProbeResult,
+)
+from rendezvous_raft.monitor.probes.aws import Answers, AwsCalls, MarkerFault
+from rendezvous_raft.protocol.markers import (
     COMPAT_OVERWRITE_WARNING,
     DYNAMODB_BRANCHES,
     DynamoDbKey,
@@ -33,15 +42,6 @@ from rendezvous_raft.markers import (
     dynamodb_index,
     encode_dynamodb_item,
 )
-from rendezvous_raft.monitor.ports import (
-    Marker,
-    MarkersNotListed,
-    PendingBranch,
-    ProbeError,
-    ProbeMisconfigured,
-    ProbeResult,
-)
-from rendezvous_raft.monitor.probes.aws import Answers, AwsCalls, MarkerFault
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 100

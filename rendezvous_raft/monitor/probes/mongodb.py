@@ -20,14 +20,6 @@ from pymongo.errors import ConfigurationError, InvalidURI, OperationFailure, PyM
 from pymongo.read_concern import ReadConcern
 from pymongo.uri_parser import parse_host, parse_uri
 
-from rendezvous_raft.markers import (
-    MARKER_TABLE,
-    MARKER_TTL_S,
-    MONGODB_BRANCHES,
-    MONGODB_HORIZON_ALLOWED,
-    MONGODB_INDEX,
-    MONGODB_WRITTEN_AT,
-)
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -38,6 +30,14 @@ from rendezvous_raft.monitor.ports import (
 from rendezvous_raft.monitor.probes.endpoint import SAMPLES, finish_all
 from rendezvous_raft.monitor.probes.intersection import EndpointAnswer, intersect
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import (
+    MARKER_TABLE,
+    MARKER_TTL_S,
+    MONGODB_BRANCHES,
+    MONGODB_HORIZON_ALLOWED,
+    MONGODB_INDEX,
+    MONGODB_WRITTEN_AT,
+)
 from rendezvous_raft.types import BranchId, Service
 
 BATCH_MAX = 500

@@ -13,14 +13,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pymysql
 
-from rendezvous_raft.markers import (
-    COMPAT_OVERWRITE_WARNING,
-    COMPAT_TABLE,
-    MARKER_TABLE,
-    MYSQL_SCHEMA,
-    MYSQL_UNSAFE_TABLES,
-    Layout,
-)
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
@@ -28,6 +20,14 @@ from rendezvous_raft.monitor.probes.sql import (
     LISTED_AT_ONCE_MAX,
     SqlProbe,
     SqlServer,
+)
+from rendezvous_raft.protocol.markers import (
+    COMPAT_OVERWRITE_WARNING,
+    COMPAT_TABLE,
+    MARKER_TABLE,
+    MYSQL_SCHEMA,
+    MYSQL_UNSAFE_TABLES,
+    Layout,
 )
 from rendezvous_raft.types import BranchId
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import asyncpg
 
-from rendezvous_raft.markers import MARKER_TABLE, POSTGRES_SCHEMA, POSTGRES_UNSAFE_TABLES
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.sql import (
     ANSWER_TIMEOUT_S,
@@ -19,6 +18,7 @@ from rendezvous_raft.monitor.probes.sql import (
     SqlProbe,
     SqlServer,
 )
+from rendezvous_raft.protocol.markers import MARKER_TABLE, POSTGRES_SCHEMA, POSTGRES_UNSAFE_TABLES
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 1_000

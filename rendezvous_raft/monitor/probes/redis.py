@@ -19,12 +19,6 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError, ResponseError
 
-from rendezvous_raft.markers import (
-    COMPAT_TTL_WARNING,
-    MARKER_PREFIX,
-    Layout,
-    stream_key,
-)
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -35,8 +29,14 @@ from rendezvous_raft.monitor.ports import (
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.protocol import counters
+from rendezvous_raft.protocol.markers import (
+    COMPAT_TTL_WARNING,
+    MARKER_PREFIX,
+    Layout,
+    stream_key,
+)
+from rendezvous_raft.settings.urls import redis_error_text
 from rendezvous_raft.types import BranchId, Service
-from rendezvous_raft.urls import redis_error_text
 
 BATCH_MAX = 500
 ANSWER_TIMEOUT_S = 2.0

@@ -21,15 +21,6 @@ from urllib.parse import unquote
 
 from botocore.exceptions import ClientError
 
-from rendezvous_raft.markers import (
-    COMPAT_OBJECT_WARNING,
-    S3_BRANCHES,
-    S3_LIFECYCLE_RULE,
-    S3_MARKER_PREFIX,
-    Layout,
-    branch_id_of,
-    s3_marker_key,
-)
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -38,6 +29,15 @@ from rendezvous_raft.monitor.ports import (
     ProbeResult,
 )
 from rendezvous_raft.monitor.probes.aws import AnswerT, AwsCalls, KeyT, MarkerFault
+from rendezvous_raft.protocol.markers import (
+    COMPAT_OBJECT_WARNING,
+    S3_BRANCHES,
+    S3_LIFECYCLE_RULE,
+    S3_MARKER_PREFIX,
+    Layout,
+    branch_id_of,
+    s3_marker_key,
+)
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 64

@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import Generic
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import (
+from rendezvous_raft.protocol.consensus import (
     Clock,
     ClusterStatus,
     SnapshotInfo,
     SnapshotPart,
 )
-from rendezvous_raft.limits import NodeLimits, RaftTimers
-from rendezvous_raft.membership import (
+from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
+from rendezvous_raft.protocol.membership import (
     MemberConfig,
     Membership,
     MembershipChange,

@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 
 from rendezvous_raft import errors
-from rendezvous_raft.membership import MEMBERS_MAX, MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.greetings import NOT_LISTED, Greeting
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch

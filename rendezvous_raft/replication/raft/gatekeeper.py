@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rendezvous_raft.membership import MEMBERS_MAX, MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.greetings import NOT_LISTED, Greeting
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog

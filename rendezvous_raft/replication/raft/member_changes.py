@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from rendezvous_raft import errors
-from rendezvous_raft.membership import (
+from rendezvous_raft.protocol.membership import (
     MEMBERS_MAX,
     AddMember,
     MemberConfig,

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import Clock
+from rendezvous_raft.protocol.consensus import Clock
 from rendezvous_raft.replication.observer import EngineObserver
 
 RETRY_S = 0.5

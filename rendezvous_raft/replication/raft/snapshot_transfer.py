@@ -14,14 +14,14 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import (
+from rendezvous_raft.protocol.consensus import (
     ROWS_AT_ONCE,
     Clock,
     SnapshotInfo,
     SnapshotPart,
     rest,
 )
-from rendezvous_raft.membership import Membership
+from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.backup import back_up, encode_state
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog

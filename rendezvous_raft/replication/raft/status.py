@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rendezvous_raft import errors
-from rendezvous_raft.consensus import ClusterStatus, MemberStatus
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.consensus import ClusterStatus, MemberStatus
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.port import Links
 from rendezvous_raft.replication.raft.preferred_leader import PreferredLeader
 from rendezvous_raft.replication.raft.rules.raft import Raft

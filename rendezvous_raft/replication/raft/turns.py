@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from rendezvous_raft.consensus import Clock
+from rendezvous_raft.protocol.consensus import Clock
 from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog

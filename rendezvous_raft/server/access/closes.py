@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.core.past import prefix_of, split_branch_id
-from rendezvous_raft.markers import DOCTOR_PREFIX
+from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.tls.identity import ClientRole
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
-from rendezvous_raft.markers import DOCTOR_PREFIX
+from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.server.access.quotas import Quota
 from rendezvous_raft.server.access.roles import Permission, roles_with
 

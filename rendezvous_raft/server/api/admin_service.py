@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument, PermissionDenied
-from rendezvous_raft.limits import PAGE_SIZE_MAX
-from rendezvous_raft.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.node.calls import Freshness
+from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
+from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.server.api import answers, shard_service
 from rendezvous_raft.server.api.fields import (
     check_address,

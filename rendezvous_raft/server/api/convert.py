@@ -21,7 +21,15 @@ from rendezvous_raft.errors import (
     RendezvousError,
     WrongShard,
 )
-from rendezvous_raft.limits import (
+from rendezvous_raft.node.calls import (
+    BranchClosing,
+    BranchRegistration,
+    DescriptionQuery,
+    Freshness,
+    SubscriptionKey,
+    WaitQuery,
+)
+from rendezvous_raft.protocol.limits import (
     BRANCHES_PER_CALL_MAX,
     LOCATOR_BYTES_MAX,
     PAGE_SIZE_DEFAULT,
@@ -30,14 +38,6 @@ from rendezvous_raft.limits import (
     SCOPE_SERVICES_MAX,
     SUBSCRIPTION_TAGS_MAX,
     StateLimits,
-)
-from rendezvous_raft.node.calls import (
-    BranchClosing,
-    BranchRegistration,
-    DescriptionQuery,
-    Freshness,
-    SubscriptionKey,
-    WaitQuery,
 )
 from rendezvous_raft.server.api.fields import (
     check_bytes,
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.duration_pb2 import Duration
 
-    from rendezvous_raft.limits import NodeLimits
+    from rendezvous_raft.protocol.limits import NodeLimits
     from rendezvous_raft.server.api.rpcs import CallIds
 
     class ReadFields(Protocol):

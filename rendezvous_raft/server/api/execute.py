@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import hurry as hurry_relays
 from rendezvous_raft.errors import Draining, InvalidArgument, Overloaded, RendezvousError
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.access.permits import cut_off
 from rendezvous_raft.server.api.failures import status_of
 from rendezvous_raft.server.api.fields import check_count, duration_s
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 
     from rendezvous_raft._proto.rendezvous.v1.types_pb2 import ShardMap
     from rendezvous_raft.errors import Unauthenticated
-    from rendezvous_raft.limits import NodeLimits
     from rendezvous_raft.node.ports import Clock
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import CallCounters, ServerMetrics
+    from rendezvous_raft.protocol.limits import NodeLimits
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.failures import FailureReporter
     from rendezvous_raft.server.api.rpcs import Call, Rpc, Steps

@@ -13,7 +13,7 @@ import grpc
 
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.shard_map import HOME, shard_of
+from rendezvous_raft.protocol.shard_map import HOME, shard_of
 from rendezvous_raft.types import identity_text
 
 if TYPE_CHECKING:

@@ -9,9 +9,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.config import check_dialable
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.limits import ID_ALPHABET, ID_BYTES_MAX, NAME_BYTES_MAX, NODE_NAME_PATTERN
+from rendezvous_raft.protocol.limits import (
+    ID_ALPHABET,
+    ID_BYTES_MAX,
+    NAME_BYTES_MAX,
+    NODE_NAME_PATTERN,
+)
+from rendezvous_raft.settings.addresses import check_dialable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client.relay import MAP_KEY, IdFactory, Relay
 from rendezvous_raft.errors import Draining, InvalidArgument, Unavailable
+from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.server.api.authorization import CALLER_KEY
-from rendezvous_raft.shard_map import HOME
 
 if TYPE_CHECKING:
     from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
     from rendezvous_raft.client.relay import Metadata, Router
+    from rendezvous_raft.protocol.shard_map import ShardMap
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.rpcs import Call, Context
-    from rendezvous_raft.shard_map import ShardMap
     from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 CALLERS_MAX = 256

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, cast
 from aiohttp import web
 
 from rendezvous_raft import errors
-from rendezvous_raft.config import Address
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX, as_table
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness
 from rendezvous_raft.observability.metrics import CONTENT_TYPE
 from rendezvous_raft.protocol.hooks import BACKLOG
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX, as_table
+from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.access.roles import Permission
 from rendezvous_raft.server.api import json_api, wait_hook
@@ -29,14 +29,13 @@ from rendezvous_raft.server.api.convert import page_position
 from rendezvous_raft.server.api.fields import check_id
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.console import views
-from rendezvous_raft.shard_map import shard_of
+from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.tls.protection import cluster_warnings
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
 
-    from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.node.calls import RequestDescription
     from rendezvous_raft.node.member import AnyMember
     from rendezvous_raft.node.node import Node
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.server.api.health import HealthChecks, HealthReport
     from rendezvous_raft.server.api.http_port import HttpPort
     from rendezvous_raft.server.console.survey import Survey
+    from rendezvous_raft.settings.node import NodeConfig
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, cast
 from aiohttp import web
 
 from rendezvous_raft import errors
-from rendezvous_raft.listening import close_server
 from rendezvous_raft.protocol.hooks import BACKLOG, HEADER_BYTES_MAX, LINE_BYTES_MAX
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.access.callers import QUIET_REVIEWS
 from rendezvous_raft.server.api.http_tls import HANDSHAKES_MAX, TlsListener
+from rendezvous_raft.system.listening import close_server
 
 if TYPE_CHECKING:
     import socket

@@ -23,7 +23,7 @@ from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
 
 from rendezvous_raft import errors
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.api.metadata_service import DESCRIPTOR
 from rendezvous_raft.server.api.rpcs import IDEMPOTENCY_KEY
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
     from google.protobuf.message import Message
 
-    from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.failures import FailureReporter
     from rendezvous_raft.server.api.http_port import HttpPort
     from rendezvous_raft.server.api.rpcs import Context, Rpc, RpcHandlers
     from rendezvous_raft.server.gateway.settings import GatewayConfig
+    from rendezvous_raft.settings.node import NodeConfig
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core.past import split_branch_id
-from rendezvous_raft.limits import CLOCK_SKEW_MS_MAX
+from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers, convert
 from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.rpcs import Call, Steps

@@ -21,6 +21,7 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import ANY, OneRound, Router, shard_named_by
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.protocol.shard_map import HOME, ShardMap, is_generated
 from rendezvous_raft.server.api.authorization import SENDER_KEY
 from rendezvous_raft.server.api.forwarding import (
     MAP_TIMEOUT_S,
@@ -33,7 +34,6 @@ from rendezvous_raft.server.api.forwarding import (
 )
 from rendezvous_raft.server.api.rpcs import Call
 from rendezvous_raft.server.api.shard_closes import ShardCloses
-from rendezvous_raft.shard_map import HOME, ShardMap, is_generated
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded, RendezvousError
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.failures import message_of, status_of
 from rendezvous_raft.server.api.fields import check_id
 from rendezvous_raft.types import BranchId, RequestId, Revision

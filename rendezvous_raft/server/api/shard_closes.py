@@ -15,7 +15,8 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import error_from_failure
 from rendezvous_raft.errors import BranchNotFound, InvalidArgument, RendezvousError, Unavailable
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
+from rendezvous_raft.protocol.shard_map import HOME, ShardMap, is_generated, shard_of
 from rendezvous_raft.server.api import convert
 from rendezvous_raft.server.api.authorization import SENDER_KEY
 from rendezvous_raft.server.api.failures import to_failure
@@ -26,7 +27,6 @@ from rendezvous_raft.server.api.forwarding import (
 )
 from rendezvous_raft.server.api.rpcs import Call
 from rendezvous_raft.server.api.shard_service import ShardService
-from rendezvous_raft.shard_map import HOME, ShardMap, is_generated, shard_of
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

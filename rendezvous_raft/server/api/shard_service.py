@@ -13,16 +13,16 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.errors import InvalidArgument, Unavailable
-from rendezvous_raft.limits import (
+from rendezvous_raft.protocol.limits import (
     BRANCHES_PER_CALL_MAX,
     PAGE_SIZE_MAX,
     SHARD_ENDPOINTS_MAX,
     SHARD_NOTE_BYTES_MAX,
     SHARDS_MAX,
 )
+from rendezvous_raft.protocol.shard_map import SHARD_NAME_PATTERN, Shard, ShardMap, ShardState
 from rendezvous_raft.server.api.fields import check_address, check_bytes, check_count, check_name
 from rendezvous_raft.server.api.rpcs import Rpc
-from rendezvous_raft.shard_map import SHARD_NAME_PATTERN, Shard, ShardMap, ShardState
 from rendezvous_raft.types import BranchId
 
 if TYPE_CHECKING:

@@ -19,12 +19,12 @@ from rendezvous_raft.context import CONTEXT_HEADER, FIRST_REVISION, LOST, Rendez
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage, Marker
 from rendezvous_raft.context.value import UNCONFIRMED
 from rendezvous_raft.core.past import prefix_of
-from rendezvous_raft.limits import REQUIRED_BRANCHES_MAX, SCOPE_SERVICES_MAX
 from rendezvous_raft.protocol.hooks import HookQuery
 from rendezvous_raft.protocol.horizon import ULID_LENGTH
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX, SCOPE_SERVICES_MAX
+from rendezvous_raft.protocol.shard_map import is_generated, request_id_in
 from rendezvous_raft.server.api.fields import check_name, check_names
 from rendezvous_raft.server.api.http_port import HEADERS
-from rendezvous_raft.shard_map import is_generated, request_id_in
 from rendezvous_raft.types import BranchId, Service
 
 if TYPE_CHECKING:

@@ -17,15 +17,15 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft import errors
-from rendezvous_raft.config import COMPAT_NAME_LENGTH_MAX
 from rendezvous_raft.core.commands import KEYED_ID_BYTES
 from rendezvous_raft.core.results import CloseOutcome
-from rendezvous_raft.limits import ID_ALPHABET, ID_BYTES_MAX, StateLimits
 from rendezvous_raft.node.calls import BranchClosing
+from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX, StateLimits
 from rendezvous_raft.server.api.authorization import close_as_permitted
 from rendezvous_raft.server.api.fields import check_id
 from rendezvous_raft.server.api.rpcs import IDEMPOTENCY_KEY
 from rendezvous_raft.server.compat import refusals
+from rendezvous_raft.settings.node import COMPAT_NAME_LENGTH_MAX
 from rendezvous_raft.types import BranchId, CommandId, RequestId
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.types import Consistency, RequestId, Revision
 
 if TYPE_CHECKING:
-    from rendezvous_raft.limits import NodeLimits
     from rendezvous_raft.node.node import Node
+    from rendezvous_raft.protocol.limits import NodeLimits
     from rendezvous_raft.server.api.rpcs import Call, Method
 
 UNKNOWN_REQUEST = "Invalid request identifier"

@@ -16,8 +16,6 @@ from rendezvous_raft import errors
 from rendezvous_raft._proto.compat import words23_pb2 as pb
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
 from rendezvous_raft.core.results import BranchesRegistered, CloseOutcome
-from rendezvous_raft.limits import BRANCHES_PER_CALL_MAX, StateLimits
-from rendezvous_raft.markers import bid_of
 from rendezvous_raft.node.calls import (
     BranchClosing,
     BranchIsOpen,
@@ -26,6 +24,8 @@ from rendezvous_raft.node.calls import (
     SubscriptionKey,
     WaitQuery,
 )
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, StateLimits
+from rendezvous_raft.protocol.markers import bid_of
 from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.fields import check_count, check_name, check_names
 from rendezvous_raft.server.api.rpcs import MALFORMED, WAIT_MARGIN_S, Rpc

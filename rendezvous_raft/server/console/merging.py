@@ -17,8 +17,8 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from rendezvous_raft import errors
-from rendezvous_raft.inputs import suggestion
 from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX
+from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.tls.protection import SecurityStatus, cluster_warnings
 
 View = dict[str, Any]

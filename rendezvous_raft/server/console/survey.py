@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft.client.relay import OneRound, Relay, Router
+from rendezvous_raft.protocol.shard_map import HOME, shard_of
 from rendezvous_raft.server.console import merging
 from rendezvous_raft.server.console.merging import Answer, ShardAnswers, View
 from rendezvous_raft.server.console.pacing import FRESH_S, Turns
 from rendezvous_raft.server.console.views import encode
-from rendezvous_raft.shard_map import HOME, shard_of
 
 if TYPE_CHECKING:
     from rendezvous_raft.server.console.views import OwnViews

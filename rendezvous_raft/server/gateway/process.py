@@ -15,14 +15,7 @@ from aiohttp import web
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft.client.relay import ANY, OneRound, Relay, Router, hurry
-from rendezvous_raft.config import Address
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
-from rendezvous_raft.limits import (
-    CALL_TIMEOUT_CEILING_MS,
-    GRPC_MESSAGE_BYTES_MAX,
-    LIMIT_RANGES,
-    NodeLimits,
-)
 from rendezvous_raft.node.system import RandomIds, SystemClock
 from rendezvous_raft.observability.logs import configure_logs, get_logger
 from rendezvous_raft.observability.metrics import (
@@ -34,6 +27,13 @@ from rendezvous_raft.observability.metrics import (
 )
 from rendezvous_raft.observability.output import queue_output
 from rendezvous_raft.observability.systemd import SystemdNotifier
+from rendezvous_raft.protocol.limits import (
+    CALL_TIMEOUT_CEILING_MS,
+    GRPC_MESSAGE_BYTES_MAX,
+    LIMIT_RANGES,
+    NodeLimits,
+)
+from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.server import descriptors, main
 from rendezvous_raft.server.access.status import SecurityReports
 from rendezvous_raft.server.api import admin_service, metadata_service
@@ -62,7 +62,7 @@ from rendezvous_raft.server.process.security import (
     create_gateway_access,
     tls_files,
 )
-from rendezvous_raft.shard_map import HOME
+from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.tls.protection import Protection, SecurityStatus
 
 if TYPE_CHECKING:

@@ -7,8 +7,9 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from rendezvous_raft.config import Address, BindAddress, DialAddress, Settings
-from rendezvous_raft.urls import MASK
+from rendezvous_raft.settings.addresses import Address, BindAddress, DialAddress
+from rendezvous_raft.settings.loader import Settings
+from rendezvous_raft.settings.urls import MASK
 
 
 class GatewayConfig(Settings):

@@ -8,15 +8,15 @@ import grpc
 import grpc.aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from rendezvous_raft.config import Address
-from rendezvous_raft.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.settings.addresses import Address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.server.api.rpcs import Context, PlainGuard
     from rendezvous_raft.server.gateway.settings import GatewayConfig
+    from rendezvous_raft.settings.node import NodeConfig
     from rendezvous_raft.tls.credentials import Credentials, LoadedCredentials
 
 METADATA_BYTES_MAX = 16 * 1024

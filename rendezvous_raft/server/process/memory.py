@@ -7,7 +7,7 @@ import resource
 from collections.abc import Iterator
 from pathlib import Path
 
-from rendezvous_raft.config import NodeConfig
+from rendezvous_raft.settings.node import NodeConfig
 
 STATE_SHARE = 0.4
 """The part of the free memory that the state may take. While a node installs a snapshot, it holds

@@ -26,9 +26,9 @@ from rendezvous_raft.tls.protection import ANY_ROLE, Protection
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
-    from rendezvous_raft.config import NodeConfig
     from rendezvous_raft.observability.metrics import SecurityMetrics
     from rendezvous_raft.server.gateway.settings import GatewayConfig
+    from rendezvous_raft.settings.node import NodeConfig
     from rendezvous_raft.tls.revocation import Revocations
 
 

@@ -27,11 +27,11 @@ from plugins.oracle_mysql import OracleMysqlStore
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rendezvous_raft import DeadlineExceeded
-from rendezvous_raft.devcluster.stores.geo import GeoStoreError
-from rendezvous_raft.devcluster.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.testing import TestServer
 
 POSTGRES = ["psycopg", "psycopg_async", "psycopg2", "asyncpg"]

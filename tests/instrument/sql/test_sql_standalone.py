@@ -30,10 +30,10 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.markers import MYSQL_SCHEMA, POSTGRES_SCHEMA
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import MYSQL_SCHEMA, POSTGRES_SCHEMA
 from rendezvous_raft.tracking.writes import ledger
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]

@@ -8,7 +8,7 @@ from typing import Any
 from alembic.autogenerate.api import AutogenContext
 
 from rendezvous_raft.instrument.instrumentor import Hook
-from rendezvous_raft.markers import MARKER_TABLE
+from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:

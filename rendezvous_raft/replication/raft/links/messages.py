@@ -13,8 +13,8 @@ from typing import Any
 
 import msgpack
 
-from rendezvous_raft.consensus import PARKED_REPORTED_MAX
-from rendezvous_raft.limits import NODE_NAME_PATTERN
+from rendezvous_raft.protocol.consensus import PARKED_REPORTED_MAX
+from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
 from rendezvous_raft.replication.raft.log.payloads import (
     MEMBERSHIP,
     MembershipError,

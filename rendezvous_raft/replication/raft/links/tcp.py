@@ -17,9 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.host_names import HostNames
-from rendezvous_raft.listening import close_server, stop_listening
-from rendezvous_raft.membership import MEMBERS_MAX
+from rendezvous_raft.protocol.membership import MEMBERS_MAX
 from rendezvous_raft.replication.machines import METADATA_STORE
 from rendezvous_raft.replication.observer import LinkObserver, SilentLinkObserver
 from rendezvous_raft.replication.raft.links import connections
@@ -44,6 +42,8 @@ from rendezvous_raft.replication.raft.links.messages import (
 )
 from rendezvous_raft.replication.raft.links.outbox import Outbox, Positions
 from rendezvous_raft.replication.raft.links.port import Addresses, Greeter
+from rendezvous_raft.system.host_names import HostNames
+from rendezvous_raft.system.listening import close_server, stop_listening
 from rendezvous_raft.tls.protection import Protection, refusal_of
 from rendezvous_raft.types import NodeName
 

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from rendezvous_raft import syncing
+from rendezvous_raft.system import syncing
 
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """No space on the disk or in the quota, no free descriptor in the process or the system, no memory

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgpack
 
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.machines import Row
 from rendezvous_raft.types import NodeName, Region, Standing
 

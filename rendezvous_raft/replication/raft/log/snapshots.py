@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from rendezvous_raft.consensus import ROWS_AT_ONCE
+from rendezvous_raft.protocol.consensus import ROWS_AT_ONCE
 from rendezvous_raft.replication.machines import (
     METADATA_STORE,
     AnyKind,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 
-from rendezvous_raft.membership import Membership
+from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog, LogEntry, Recovered
 from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP, NO_OP, decode_membership
 

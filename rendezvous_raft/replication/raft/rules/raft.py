@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 
-from rendezvous_raft.limits import RaftTimers
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.limits import RaftTimers
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.links.port import Sender
 from rendezvous_raft.replication.raft.log.files import DiskFull

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgpack
 
-from rendezvous_raft.membership import MemberConfig
+from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.entries import read_entry
 from rendezvous_raft.replication.machines import METADATA_STORE, AnyKind, CodecError, Row
 from rendezvous_raft.replication.raft.log.blocks import FORMAT_VERSION

@@ -25,7 +25,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft.membership import MemberConfig, Membership
+from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.entries import read_entry
 from rendezvous_raft.replication.machines import AnyKind
 from rendezvous_raft.replication.raft.log.directory import BASE, entries_after

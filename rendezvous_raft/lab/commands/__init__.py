@@ -1,0 +1,1 @@
+"""The commands `rendezvous demo` and `rendezvous bench`."""

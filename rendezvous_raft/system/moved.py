@@ -1,0 +1,78 @@
+"""Keeps the import paths of released versions working, for modules that have moved.
+
+The package asks this module only after an import of one of its modules has failed.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import CodeType, ModuleType
+
+_PACKAGE = "rendezvous_raft"
+_STORES = ("dynamodb", "embedded", "geo", "mongodb", "redis", "replicated", "reusable", "s3", "sql")
+_PLACES = {
+    **{
+        name: f"protocol.{name}"
+        for name in ("consensus", "limits", "markers", "membership", "shard_map")
+    },
+    **{name: f"settings.{name}" for name in ("datastores", "inputs", "urls")},
+    **{name: f"system.{name}" for name in ("host_names", "installation", "listening", "syncing")},
+    **{f"devcluster.{name}_store": f"lab.stores.{name}" for name in _STORES},
+    "bench": "lab",
+    "bench.load": "admin.load",
+    "cli.bench": "lab.commands.bench",
+    "cli.bench_cluster": "lab.commands.cluster",
+    "cli.demo": "lab.commands.demo",
+    "cli.trials": "lab.commands.trials",
+    "config": "settings.addresses settings.loader settings.node",
+    "devcluster.dev_store": "devcluster.store",
+    "devcluster.store_process": "lab.stores.process",
+    "devcluster.stores": "lab.stores",
+    "devcluster.stores.dev": "devcluster.store",
+    "replicate": "interceptor",
+    "scaling": "admin.scaling",
+}
+"""Where a module or package is today. A module that was split has several places."""
+
+
+def places_of(path: str) -> list[str]:
+    """Returns today's paths for the dotted path of a release. Empty if it has not moved."""
+    old, rest = path.removeprefix(f"{_PACKAGE}."), ""
+    while old and old not in _PLACES:
+        old, _, last = old.rpartition(".")
+        rest = f".{last}{rest}"
+    return [f"{_PACKAGE}.{place}{rest}" for place in _PLACES.get(old, "").split()]
+
+
+def find_moved(name: str) -> ModuleSpec | None:
+    """Returns how to import a module by its old name, or None if no module had that name."""
+    found = [spec for place in places_of(name) if (spec := find_spec(place))]
+    if not found:
+        return None
+    is_package = found[0].submodule_search_locations is not None
+    return ModuleSpec(name, _Alias(found), origin=found[0].origin, is_package=is_package)
+
+
+class _Alias(Loader):
+    """Loads an old name from today's modules, so that each class exists only once."""
+
+    def __init__(self, targets: list[ModuleSpec]) -> None:
+        self._names = [target.name for target in targets]
+
+    def exec_module(self, module: ModuleType) -> None:
+        targets = [import_module(name) for name in self._names]
+        # An old package keeps its empty `__path__`, or Python would load its modules again.
+        if len(targets) == 1 and not hasattr(module, "__path__"):
+            sys.modules[module.__name__] = targets[0]
+            return
+        for target in targets:
+            vars(module).update({k: v for k, v in vars(target).items() if not k.startswith("__")})
+
+    def get_code(self, _name: str) -> CodeType:
+        """Returns what `python -m` runs for the old name."""
+        source = f"import runpy; runpy.run_module({self._names[0]!r}, run_name='__main__')"
+        return compile(source, __file__, "exec")
