@@ -214,7 +214,8 @@ def test_every_variable_is_known(file, caplog):
     fields = [*NodeConfig.model_fields, *MonitorConfig.model_fields]
     assert {name.upper() for name in fields} <= inputs.VARIABLES
     inputs.warn_of_unknown_variables(f"RENDEZVOUS_{one}_X" for one in commands_with_flags(app))
-    sources = [one for one in Path(inputs.__file__).parent.rglob("*.py") if one.stem != "run_files"]
+    package = Path(inputs.__file__).parents[1]
+    sources = [one for one in package.rglob("*.py") if one.stem != "run_files"]
     used = re.findall(r'"(RENDEZVOUS_\w+)"', "".join(one.read_text("utf-8") for one in sources))
     inputs.warn_of_unknown_variables(used)
     assert "RENDEZVOUS_TIMEOUT" in used

@@ -122,7 +122,7 @@ def test_type_checkers_see_the_same_names() -> None:
     seen = {
         (statement.module, alias.name)
         for statement in checked.body
-        if isinstance(statement, ast.ImportFrom)
+        if isinstance(statement, ast.ImportFrom) and statement.module.startswith("rendezvous_raft")
         for alias in statement.names
     }
     lazy = {(module, name) for name, module in rendezvous_raft._MODULE_OF.items()}
@@ -181,7 +181,7 @@ def test_the_clients_load_only_what_they_need() -> None:
     assert not loaded & HEAVY
     package = {name for name in loaded if name.startswith("rendezvous_raft.")}
     assert {name.split(".")[1] for name in package} == {
-        "_proto", "client", "context", "errors", "inputs", "limits", "types", "urls",
+        "_proto", "client", "context", "errors", "protocol", "settings", "types",
     }  # fmt: skip
 
 

@@ -152,7 +152,7 @@ async def test_a_fault_gives_its_place_back(bench: NodeBench) -> None:
 
 def test_every_limit_that_is_refused_by_stands_in_the_table() -> None:
     # semantics: L3.1
-    product = Path(limits.__file__).parent
+    product = Path(limits.__file__).parents[1]
     named: set[str] = set()
     for path in product.rglob("*.py"):
         if "testing" not in path.parts:
