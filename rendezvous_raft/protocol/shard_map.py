@@ -2,19 +2,28 @@
 
 A request with the id `<ULID>@shard.<name>` lives in that shard. All others live in the home shard.
 A retired shard leaves the map, and the home shard answers for its requests.
+
+The id of a branch outside the home shard ends with a checksum of the shard's name. A monitor then
+knows from a marker alone where to send its close. This is a hint, and no answer depends on it.
 """
 
 from __future__ import annotations
 
 import enum
 import re
+import zlib
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 HOME = "home"
 """The name of the first shard, which holds the map and never retires."""
 SHARD_MARK = "@shard."
 SHARD_NAME_PATTERN = "[a-z][a-z0-9-]{0,31}"
+ANY_REQUEST = "01000000000000000000000000"
+"""A ULID that no client generates. In a close, `request_id_in` of it names only the shard."""
+HINT_LENGTH = 3
+_DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _ULID = "0[1-3][0-9A-HJKMNP-TV-Z]{24}"
 _SHARDED_ID = re.compile(f"{_ULID}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})")
 _GENERATED_END = re.compile(f"-{_ULID}")
@@ -29,6 +38,19 @@ def shard_of(request_id: str) -> str:
 def request_id_in(shard: str, ulid: str) -> str:
     """Returns the id of a new request in a shard."""
     return ulid if shard == HOME else f"{ulid}{SHARD_MARK}{shard}"
+
+
+@lru_cache(maxsize=256)
+def hint_of(shard: str) -> str:
+    """Returns what the ids of new branches in a shard end with. Not used for the home shard."""
+    checksum = zlib.crc32(shard.encode())
+    return "".join(_DIGITS[checksum >> 5 * at & 31] for at in range(HINT_LENGTH))
+
+
+def with_hint(branch_id: str, request_id: str) -> str:
+    """Returns a new branch id whose last random digits name the shard of its request."""
+    shard = shard_of(request_id)
+    return branch_id if shard == HOME else branch_id[:-HINT_LENGTH] + hint_of(shard)
 
 
 def is_generated(branch_id: str) -> bool:
