@@ -172,8 +172,8 @@ BUGS = {
     "monitor-skips-list": Bug(
         summary="a monitor ignores the branches that are older than its subscription",
         file="monitor/monitor.py",
-        right="        if not self._pending.add(delivery, since=since):\n",
-        wrong="        if not live or not self._pending.add(delivery, since=since):\n",
+        right="        known = self._pending.add(event, since=since)\n",
+        wrong="        known = self._pending.add(event, since=since) if live else None\n",
         shows_as=("stuck wait",),
         workload="social",
         faults=("kill-monitor",),
