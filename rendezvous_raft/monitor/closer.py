@@ -16,11 +16,13 @@ import enum
 import heapq
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from random import Random
+from typing import cast
 
 import structlog
 
+from rendezvous_raft.client.arguments import CloseSpec
+from rendezvous_raft.client.results import CloseResult
 from rendezvous_raft.errors import (
     InternalError,
     InvalidArgument,
@@ -33,12 +35,7 @@ from rendezvous_raft.errors import (
     Unauthenticated,
 )
 from rendezvous_raft.monitor.pacing import Backoff, Wakeup
-from rendezvous_raft.monitor.ports import (
-    BranchClose,
-    CloseAnswer,
-    MetadataService,
-    MonitorObserver,
-)
+from rendezvous_raft.monitor.ports import MetadataService, MonitorObserver
 from rendezvous_raft.types import ALL_REGIONS, BranchId, Region
 
 BATCH_MAX = 256
@@ -71,6 +68,11 @@ class CloseVerdict(enum.Enum):
     DENIED = "denied"
 
     @property
+    def is_success(self) -> bool:
+        """Whether the branch is closed now."""
+        return self is CloseVerdict.CLOSED or self is CloseVerdict.ALREADY
+
+    @property
     def settles(self) -> bool:
         """Whether nothing is left to do for this close."""
         return self not in {CloseVerdict.RETRY, CloseVerdict.DENIED}
@@ -91,12 +93,6 @@ def verdict_of(failure: RendezvousError) -> CloseVerdict:
             return CloseVerdict.RETRY
 
 
-@dataclass(slots=True)
-class _QueuedClose:
-    close: BranchClose
-    backoff: Backoff | None = None
-
-
 class Closer:
     """Closes branches in one region. `close_soon` queues a close, and `run` sends the queue.
 
@@ -108,7 +104,7 @@ class Closer:
         *,
         metadata: MetadataService,
         region: Region,
-        on_settled: Callable[[BranchId, CloseVerdict], None],
+        on_settled: Callable[[list[BranchId], CloseVerdict], None],
         observer: MonitorObserver,
         random: Random,
         now: Callable[[], float],
@@ -121,10 +117,11 @@ class Closer:
         self._observer = observer
         self._random = random
         self._now = now
-        self._outstanding: set[BranchId] = set()
-        self._queue: deque[_QueuedClose] = deque()
-        self._halves: deque[list[_QueuedClose]] = deque()
-        self._retries: list[tuple[float, int, _QueuedClose]] = []
+        self._outstanding: dict[str, Backoff | None] = {}
+        """The closes that are not settled. One that has failed by itself has its own back-off."""
+        self._queue: deque[CloseSpec] = deque()
+        self._halves: deque[list[CloseSpec]] = deque()
+        self._retries: list[tuple[float, int, CloseSpec]] = []
         self._retry_ticket = 0
         self._in_flight = 0
         self._sent_at = -LINGER_S
@@ -144,13 +141,19 @@ class Closer:
     def __contains__(self, branch_id: object) -> bool:
         return branch_id in self._outstanding
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a new close would have to wait for the answer to another one."""
+        most = DELAYED_BATCHES_IN_FLIGHT_MAX if self.may_delay else BATCHES_IN_FLIGHT_MAX
+        return self._in_flight >= most
+
     def close_soon(self, branch_id: BranchId, *, is_global: bool, request_id: str = "") -> None:
         """Queues the close of a visible branch, unless it is queued already. Never blocks."""
         if branch_id in self._outstanding:
             return
-        self._outstanding.add(branch_id)
-        close = BranchClose(branch_id, ALL_REGIONS if is_global else self._region, request_id)
-        self._queue.append(_QueuedClose(close))
+        self._outstanding[branch_id] = None
+        region = ALL_REGIONS if is_global else self._region
+        self._queue.append(CloseSpec(branch_id, region, request_id=request_id))
         self._wakeup.ring()
 
     async def run(self) -> None:
@@ -177,11 +180,10 @@ class Closer:
             return False
         return True
 
-    def _next_batch(self, now: float) -> tuple[list[_QueuedClose] | None, float | None]:
+    def _next_batch(self, now: float) -> tuple[list[CloseSpec] | None, float | None]:
         """Returns a batch to send now, or the time to try again (None: at the next wake-up)."""
         self._queue_due_retries(now)
-        most = DELAYED_BATCHES_IN_FLIGHT_MAX if self.may_delay else BATCHES_IN_FLIGHT_MAX
-        if self._in_flight >= most:
+        if self.is_busy:
             return None, None
         retry_at = self._retries[0][0] if self._retries else None
         if not self._halves and not self._queue:
@@ -198,14 +200,12 @@ class Closer:
 
     def _queue_due_retries(self, now: float) -> None:
         while self._retries and self._retries[0][0] <= now:
-            _, _, queued = heapq.heappop(self._retries)
-            self._queue.append(queued)
+            self._queue.append(heapq.heappop(self._retries)[-1])
 
-    async def _send(self, batch: list[_QueuedClose]) -> None:
-        closes = [queued.close for queued in batch]
+    async def _send(self, batch: list[CloseSpec]) -> None:
         try:
             answers = await self._metadata.close_branches(
-                closes,
+                batch,
                 timeout_s=CALL_TIMEOUT_S,
                 await_registration_s=self._await_registration_s,
                 may_delay=self.may_delay,
@@ -221,21 +221,24 @@ class Closer:
             self._call_answered(batch, answers)
         finally:
             self._in_flight -= 1
-            self._wakeup.ring()
+            if self._queue or self._halves or self._retries:
+                self._wakeup.ring()
 
-    def _call_answered(self, batch: list[_QueuedClose], answers: Sequence[CloseAnswer]) -> None:
+    def _call_answered(self, batch: list[CloseSpec], answers: Sequence[CloseResult]) -> None:
         self._backoff.reset()
         self._paused_until = 0.0
         self.denied = False
-        for queued, answer in zip(batch, answers, strict=True):
+        closed: list[CloseSpec] = []
+        already: list[CloseSpec] = []
+        for close, answer in zip(batch, answers, strict=True):
             if answer.failure is not None:
-                self._item_failed(queued, answer.failure)
-            elif answer.already_closed and not answer.closed:
-                self._settle(queued, CloseVerdict.ALREADY)
+                self._item_failed(close, answer.failure)
             else:
-                self._settle(queued, CloseVerdict.CLOSED)
+                (already if answer.already_closed and not answer.closed else closed).append(close)
+        self._settle(closed, CloseVerdict.CLOSED)
+        self._settle(already, CloseVerdict.ALREADY)
 
-    def _call_failed(self, batch: list[_QueuedClose], error: RendezvousError) -> None:
+    def _call_failed(self, batch: list[CloseSpec], error: RendezvousError) -> None:
         verdict = verdict_of(error)
         content_at_fault = verdict.settles or isinstance(error, LimitExceeded)
         if content_at_fault and len(batch) > 1:
@@ -245,8 +248,7 @@ class Closer:
         if content_at_fault:
             self._item_failed(batch[0], error)
             return
-        for _ in batch:
-            self._observer.close_answered(verdict.value)
+        self._observer.closes_answered(verdict.value, len(batch))
         self._queue.extendleft(reversed(batch))
         pause_s = self._backoff.next_pause_s()
         if verdict is CloseVerdict.DENIED:
@@ -256,29 +258,33 @@ class Closer:
             _log.warning("close_call_retried", code=error.code, error=str(error), batch=len(batch))
         self._paused_until = max(self._paused_until, self._now() + pause_s)
 
-    def _item_failed(self, queued: _QueuedClose, failure: RendezvousError) -> None:
+    def _item_failed(self, close: CloseSpec, failure: RendezvousError) -> None:
         verdict = verdict_of(failure)
         # Before its registration, nobody knows the regions of a branch.
         if verdict is CloseVerdict.INVALID and not self._await_registration_s:
-            _log.error("close_refused", branch_id=queued.close.branch_id, error=str(failure))
+            _log.error("close_refused", branch_id=close.branch_id, error=str(failure))
         if verdict.settles:
-            self._settle(queued, verdict)
+            self._settle([close], verdict)
             return
-        self._observer.close_answered(verdict.value)
-        if queued.backoff is None:
-            queued.backoff = Backoff(self._random, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S)
-        pause_s = queued.backoff.next_pause_s()
+        self._observer.closes_answered(verdict.value, 1)
+        backoff = self._outstanding[close.branch_id] or Backoff(
+            self._random, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S
+        )
+        self._outstanding[close.branch_id] = backoff
+        pause_s = backoff.next_pause_s()
         if verdict is CloseVerdict.DENIED:
             self._log_denied(failure)
             pause_s = DENIED_PAUSE_S
         self._retry_ticket += 1
-        heapq.heappush(self._retries, (self._now() + pause_s, self._retry_ticket, queued))
+        heapq.heappush(self._retries, (self._now() + pause_s, self._retry_ticket, close))
 
-    def _settle(self, queued: _QueuedClose, verdict: CloseVerdict) -> None:
-        self._observer.close_answered(verdict.value)
-        self._outstanding.discard(queued.close.branch_id)
-        self._settled.set()
-        self._on_settled(queued.close.branch_id, verdict)
+    def _settle(self, closes: list[CloseSpec], verdict: CloseVerdict) -> None:
+        if branch_ids := cast("list[BranchId]", [close.branch_id for close in closes]):
+            self._observer.closes_answered(verdict.value, len(branch_ids))
+            for branch_id in branch_ids:
+                del self._outstanding[branch_id]
+            self._settled.set()
+            self._on_settled(branch_ids, verdict)
 
     def _log_denied(self, failure: RendezvousError) -> None:
         if not self.denied:

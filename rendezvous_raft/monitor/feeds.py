@@ -8,11 +8,16 @@ Feeds only make the monitor faster. Probes find every branch that a feed misses,
 a writer does not use the feed. After `TRUSTED_AFTER` closed branches in a row that the feeds had
 reported, the monitor trusts them and probes at a tenth of the normal rate. One branch that they
 missed ends this, and so does a feed that breaks.
+
+A feed shows every marker, also those of writes that nobody registers. While it costs more than it
+saves, the feeds *rest*: nobody follows them, and probes find the few branches that are asked for.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
@@ -21,7 +26,7 @@ from typing import Protocol
 
 import structlog
 
-from rendezvous_raft.monitor.pacing import Backoff, raise_if_cancelled
+from rendezvous_raft.monitor.pacing import Backoff, Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.ports import FollowingProbe, MonitorObserver, ProbeError
 from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
 from rendezvous_raft.types import BranchId, Service
@@ -39,11 +44,17 @@ LATE_S = 1.0
 little faster than a feed."""
 LIVE_AFTER_S = 1.0
 """A feed begins with reports of old, closed branches. After this time, it reports new ones."""
+REVIEW_S = 5.0
+"""How often a monitor decides whether the feeds should rest."""
+REPORTS_PER_EVENT = 2
+"""Reports that are worth reading for each event of the subscription. A branch has two events."""
+QUIET_ANSWERS_MAX = 2 * REVIEW_S
+"""A feed without any report that answers more often between two reviews is one that polls."""
 
 _log = structlog.get_logger(__name__)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class FeedStatus:
     """The state of one feed, for the status page."""
 
@@ -56,20 +67,20 @@ class FeedStatus:
 class FeedTarget(Protocol):
     """Keeps the pending branches. Never blocks."""
 
-    def reported(self, branch_id: BranchId) -> bool:
-        """A branch is visible. Returns False if the monitor does not know the branch."""
+    def reported(self, branch_ids: Sequence[BranchId], *, is_live: bool) -> list[BranchId]:
+        """Some branches are visible. Returns those that the monitor does not know."""
         ...
 
-    def reported_early(self, branch_id: BranchId) -> None:
-        """A new branch is visible, but the service has not delivered it to the monitor yet."""
+    def feeds_changed(self) -> None:
+        """`Feeds.trusted` or `Feeds.are_reporting` has changed."""
         ...
 
-    def feeds_trusted(self, trusted: bool) -> None:  # noqa: FBT001 - says what its name says
-        """The feeds have become reliable, or are no longer."""
+    def closes_early(self) -> bool:
+        """Returns whether the monitor closes reported branches that it does not know."""
         ...
 
-    def feeds_report(self, report: bool) -> None:  # noqa: FBT001 - says what its name says
-        """Whether the feeds all work, and have reported the latest branch."""
+    def is_idle(self) -> bool:
+        """Returns whether no branch is pending."""
         ...
 
 
@@ -92,11 +103,22 @@ class Feeds:
         self._observer = observer
         self._random = random
         self._now = now
-        self._reports: dict[BranchId, frozenset[str]] = {}
-        """The endpoints that have reported a branch. The oldest report comes first."""
-        self._overdue: set[BranchId] = set()
-        """Branches that were found visible and closed before the feeds have reported them."""
+        self._reports: OrderedDict[BranchId, int] = OrderedDict()
+        """A bit for each endpoint that has reported a branch. The oldest report comes first."""
+        self._everywhere = (1 << len(probe.endpoints)) - 1
+        self._overdue: OrderedDict[BranchId, float] = OrderedDict()
+        """Branches that were closed before the feeds have reported them, and when these must."""
+        self._overdue_timer: asyncio.TimerHandle | None = None
         self._reported_in_a_row = 0
+        self._judged_from = 0.0
+        """After a rest, a feed cannot be blamed for a branch until this time."""
+        self._answers = self._live_reports = self._events = 0
+        """Counts since the last review."""
+        self._events_to_wake = 0.0
+        self._needed = Wakeup()
+        self.are_resting = False
+        self.are_reporting = False
+        """Whether the feeds all work, and have reported the latest branch."""
         self.trusted = False
         self._statuses = tuple(FeedStatus(endpoint) for endpoint in probe.endpoints)
 
@@ -106,15 +128,31 @@ class Feeds:
         return tuple(replace(status) for status in self._statuses)
 
     async def run(self) -> None:
-        """Follows every feed, and follows it again after it breaks."""
-        async with asyncio.TaskGroup() as feeds:
-            for status in self._statuses:
-                feeds.create_task(self._keep_following(status))
+        """Follows every feed while that is worth it, and follows it again after it breaks."""
+        while True:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(self._keep_following(one)) for one in self._statuses]
+                await self._until_wasteful()
+                for task in tasks:
+                    task.cancel()
+                self._events, self.are_resting, self._judged_from = 0, True, math.inf
+                self._reports.clear()
+                self._overdue.clear()
+                self._count_reported(0)
+            _log.debug("feeds_rest", service=self._service)
+            while self._events < self._events_to_wake:
+                await self._needed.wait_until(None)
+            self.are_resting, self._judged_from = False, self._now() + LIVE_AFTER_S
+
+    def note_event(self) -> None:
+        """Counts an event of the subscription. Enough of them end a rest."""
+        self._events += 1
+        if self.are_resting and self._events >= self._events_to_wake:
+            self._needed.ring()
 
     def take(self, branch_id: BranchId) -> bool:
         """Returns whether a branch that was just delivered is known to be visible."""
-        reports = self._reports.get(branch_id, frozenset())
-        if len(reports) < len(self._statuses):
+        if self._reports.get(branch_id) != self._everywhere:
             return False
         del self._reports[branch_id]
         return True
@@ -122,30 +160,51 @@ class Feeds:
     def closed(self, branch_id: BranchId, *, was_reported: bool) -> None:
         """Records that a visible branch is closed, and whether the feeds had reported it."""
         if was_reported:
-            self._judge(was_reported=True)
-        else:
-            self._overdue.add(branch_id)
-            asyncio.get_running_loop().call_later(LATE_S, self._give_up, branch_id)
+            if not self.trusted:
+                self._judge(was_reported=True)
+        elif self._may_judge():
+            self._overdue[branch_id] = self._now() + LATE_S
+            if self._overdue_timer is None:
+                self._give_up()
 
-    def _give_up(self, branch_id: BranchId) -> None:
-        if branch_id in self._overdue:
-            self._overdue.remove(branch_id)
+    async def _until_wasteful(self) -> None:
+        """Blocks until the feeds should rest, and decides how many events end the rest."""
+        while True:
+            self._answers = self._live_reports = self._events = 0
+            await asyncio.sleep(REVIEW_S)
+            owed = self._live_reports / len(self._statuses) / REPORTS_PER_EVENT - self._events
+            # Without a quorum, nothing is registered either, but early closes release readers.
+            is_unasked = owed > 0 and not self._target.closes_early()
+            is_quiet = not (self._live_reports or self._events) and self._target.is_idle()
+            if is_unasked or (is_quiet and self._answers > QUIET_ANSWERS_MAX * len(self._statuses)):
+                self._events_to_wake = max(owed, 1)
+                return
+
+    def _give_up(self) -> None:
+        """Blames the feeds for the overdue branches, and sets the timer for the next one."""
+        self._overdue_timer = None
+        while self._overdue:
+            if (left_s := next(iter(self._overdue.values())) - self._now()) > 0:
+                loop = asyncio.get_running_loop()
+                self._overdue_timer = loop.call_later(max(left_s, LATE_S / 10), self._give_up)
+                return
+            self._overdue.popitem(last=False)
             self._judge(was_reported=False)
 
-    def _judge(self, *, was_reported: bool) -> None:
-        if not all(status.works for status in self._statuses):
-            return
-        self._reported_in_a_row = self._reported_in_a_row + 1 if was_reported else 0
-        if not was_reported:
-            self._observer.feed_missed()
-        self._decide()
+    def _may_judge(self) -> bool:
+        return self._now() >= self._judged_from and all(one.works for one in self._statuses)
 
-    def _decide(self) -> None:
-        self._target.feeds_report(self._reported_in_a_row > 0)
-        trusted = self._reported_in_a_row >= TRUSTED_AFTER
-        if trusted != self.trusted:
-            self.trusted = trusted
-            self._target.feeds_trusted(trusted)
+    def _judge(self, *, was_reported: bool) -> None:
+        if self._may_judge():
+            if not was_reported:
+                self._observer.feed_missed()
+            self._count_reported(self._reported_in_a_row + 1 if was_reported else 0)
+
+    def _count_reported(self, in_a_row: int) -> None:
+        self._reported_in_a_row, was = in_a_row, (self.are_reporting, self.trusted)
+        self.are_reporting, self.trusted = in_a_row > 0, in_a_row >= TRUSTED_AFTER
+        if (self.are_reporting, self.trusted) != was:
+            self._target.feeds_changed()
 
     async def _keep_following(self, status: FeedStatus) -> None:
         backoff = Backoff(self._random, first_s=PAUSE_FIRST_S, max_s=PAUSE_MAX_S, jitter=0.5)
@@ -166,38 +225,38 @@ class Feeds:
             await asyncio.sleep(backoff.next_pause_s())
 
     async def _follow(self, status: FeedStatus) -> None:
-        live_from = self._now() + LIVE_AFTER_S
-        async with aclosing(self._probe.follow(status.endpoint, self._service)) as feed:
-            while True:
+        live_from, bit = self._now() + LIVE_AFTER_S, 1 << self._statuses.index(status)
+        feed = self._probe.follow(status.endpoint, self._service)
+        async with aclosing(feed), asyncio.timeout(SILENT_S) as silence:
+            async for branch_ids in feed:
                 raise_if_cancelled()
-                async with asyncio.timeout(SILENT_S):
-                    branch_ids = await anext(feed, None)
-                if branch_ids is None:
-                    return
+                now = self._now()
+                if (silence.when() or 0.0) < now + SILENT_S:  # a timer for each answer costs much
+                    silence.reschedule(now + 1.05 * SILENT_S)
                 if not status.works:
                     status.works = True
                     self._observer.feed_changed(status.endpoint, works=True)
                     _log.info("feed_works", endpoint=status.endpoint, service=self._service)
-                is_live = self._now() > live_from
-                self._take_reports(status.endpoint, branch_ids, is_live=is_live)
+                self._answers += 1
+                if branch_ids:
+                    self._take_reports(bit, branch_ids, is_live=now > live_from)
 
-    def _take_reports(
-        self, endpoint: str, branch_ids: Sequence[BranchId], *, is_live: bool
-    ) -> None:
+    def _take_reports(self, bit: int, branch_ids: Sequence[BranchId], *, is_live: bool) -> None:
+        reports, visible = self._reports, []
         for branch_id in branch_ids:
+            self._live_reports += is_live
             if branch_id.startswith(CHECKPOINT_PREFIX):
                 continue
-            reports = self._reports.pop(branch_id, frozenset()) | {endpoint}
-            is_visible = len(reports) == len(self._statuses)
-            if is_visible and branch_id in self._overdue:
-                self._overdue.remove(branch_id)
+            if (bits := reports.pop(branch_id, 0) | bit) != self._everywhere:
+                reports[branch_id] = bits
+            elif self._overdue and self._overdue.pop(branch_id, None):
                 self._judge(was_reported=True)
-            elif not is_visible or not self._target.reported(branch_id):
-                self._reports[branch_id] = reports
-                if is_visible and is_live:
-                    self._target.reported_early(branch_id)
-        while len(self._reports) > REPORTS_MAX:
-            del self._reports[next(iter(self._reports))]
+            else:
+                visible.append(branch_id)
+        for branch_id in self._target.reported(visible, is_live=is_live):
+            reports[branch_id] = self._everywhere
+        while len(reports) > REPORTS_MAX:
+            reports.popitem(last=False)
 
     def _broke(self, status: FeedStatus, reason: str) -> None:
         if status.works or status.last_error is None:
@@ -210,5 +269,4 @@ class Feeds:
             )
         status.works, status.last_error = False, reason
         self._observer.feed_changed(status.endpoint, works=False)
-        self._reported_in_a_row = 0
-        self._decide()
+        self._count_reported(0)

@@ -15,11 +15,10 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import chain
 
+from rendezvous_raft.client.results import SubscriptionEvent, SubscriptionEventKind
 from rendezvous_raft.errors import DeadlineExceeded
 from rendezvous_raft.monitor.ports import (
-    BranchOpened,
     EndpointReport,
-    ListEnded,
     ListingProbe,
     Marker,
     MarkersNotListed,
@@ -121,8 +120,8 @@ async def audit(
     """
     opened = await _list_open(selection, metadata, timeout_s)
     now_s = time.time()
-    late = [one for one in opened if now_s - (one.registered_at_s or 0.0) >= older_than_s]
-    late.sort(key=lambda one: one.registered_at_s or 0.0)
+    late = [one for one in opened if now_s - (_registered_at_s(one) or 0.0) >= older_than_s]
+    late.sort(key=lambda one: _registered_at_s(one) or 0.0)
     branches, problem = await _look_up(probe, late[:limit], now_s)
     markers, hint = None, ""
     if isinstance(probe, ListingProbe):
@@ -146,14 +145,14 @@ async def audit(
 
 async def _list_open(
     selection: Selection, metadata: MetadataService, timeout_s: float
-) -> list[BranchOpened]:
-    opened: list[BranchOpened] = []
+) -> list[SubscriptionEvent]:
+    opened: list[SubscriptionEvent] = []
     try:
         async with asyncio.timeout(timeout_s), aclosing(metadata.subscribe(selection)) as events:
             async for event in events:
-                if isinstance(event, ListEnded):
+                if event.kind is SubscriptionEventKind.SYNCED:
                     break
-                if isinstance(event, BranchOpened):
+                if event.kind is SubscriptionEventKind.OPEN:
                     opened.append(event)
     except TimeoutError:
         message = f"no complete list of the open branches within {timeout_s:g} s"
@@ -162,14 +161,16 @@ async def _list_open(
 
 
 async def _look_up(
-    probe: Probe, opened: Sequence[BranchOpened], now_s: float
+    probe: Probe, opened: Sequence[SubscriptionEvent], now_s: float
 ) -> tuple[list[AuditedBranch], str]:
     """Returns what the datastore says about open branches, and its first error."""
     found = []
     problem = ""
     for start in range(0, len(opened), probe.batch_max):
         batch = opened[start : start + probe.batch_max]
-        result = await _find(probe, [PendingBranch(one.branch_id, one.locator) for one in batch])
+        result = await _find(
+            probe, [PendingBranch(BranchId(one.branch_id), one.locator) for one in batch]
+        )
         errors = [str(report.error) for report in result.reports if report.error is not None]
         problem = problem or next(iter(errors), "")
         for one in batch:
@@ -178,15 +179,15 @@ async def _look_up(
                 finding = Finding.VISIBLE
             elif one.branch_id in result.absent:
                 finding = Finding.ABSENT
-            age_s = _age_s(one.registered_at_s, now_s)
-            found.append(AuditedBranch(finding, one.branch_id, age_s))
+            age_s = _age_s(_registered_at_s(one), now_s)
+            found.append(AuditedBranch(finding, BranchId(one.branch_id), age_s))
     return found, problem
 
 
 class _OtherMarkers:
     """Counts markers, and keeps the latest ones without an open branch."""
 
-    def __init__(self, open_ids: Collection[BranchId], before_s: float, limit: int) -> None:
+    def __init__(self, open_ids: Collection[str], before_s: float, limit: int) -> None:
         self._open_ids = open_ids
         self._before_s = before_s
         self._limit = limit
@@ -222,6 +223,10 @@ async def _read_markers(
                 reported_at = time.monotonic()
                 on_progress(markers.count)
     return True
+
+
+def _registered_at_s(branch: SubscriptionEvent) -> float | None:
+    return None if branch.registered_at is None else branch.registered_at.timestamp()
 
 
 def _age_s(at_s: float | None, now_s: float) -> float | None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import cache
 
 from rendezvous_raft.monitor.monitor import MonitorStatistics
-from rendezvous_raft.monitor.ports import EndpointReport, Selection
+from rendezvous_raft.monitor.ports import EndpointReport, MonitorObserver, Selection
 from rendezvous_raft.observability.metrics import MetricsRegistry
 
 _BATCH = (1, 2, 4, 8, 16, 32, 64, 128, 256)
@@ -106,8 +106,8 @@ class MonitorMetrics:
         self.oldest_pending.labels(*labels).set(statistics.oldest_pending_s)
 
 
-class EntryMetrics:
-    """Records the events of one monitor, with its labels. Implements `MonitorObserver`."""
+class EntryMetrics(MonitorObserver):
+    """Records the events of one monitor, with its labels."""
 
     def __init__(self, metrics: MonitorMetrics, selection: Selection, datastore: str) -> None:
         self._metrics = metrics
@@ -117,16 +117,19 @@ class EntryMetrics:
         self._close_lag = metrics.close_lag.labels(selection.region)
         self._batch_size = metrics.batch_size.labels(selection.region)
         self._closes = cache(metrics.closes.labels)
+        self._probes = cache(metrics.probes.labels)
+        self._probe_duration = cache(metrics.probe_duration.labels)
+        self._endpoint_up = cache(metrics.endpoint_up.labels)
 
     def endpoint_probed(self, report: EndpointReport) -> None:
         """Records the results and the duration of a probe at one endpoint."""
-        metrics, names = self._metrics, (self._datastore, report.endpoint)
-        metrics.probe_duration.labels(*names).observe(report.seconds)
-        metrics.endpoint_up.labels(report.endpoint).set(report.error is None)
+        names = self._datastore, report.endpoint
+        self._probe_duration(*names).observe(report.seconds)
+        self._endpoint_up(report.endpoint).set(report.error is None)
         counts = (("visible", report.visible), ("absent", report.absent), ("failed", report.failed))
         for result, count in counts:
             if count:
-                metrics.probes.labels(*names, result).inc(count)
+                self._probes(*names, result).inc(count)
 
     def became_visible(self, lag_s: float) -> None:
         """Records how long a branch took to become visible."""
@@ -148,9 +151,9 @@ class EntryMetrics:
         """Records the size of a batch of closes."""
         self._batch_size.observe(size)
 
-    def close_answered(self, result: str) -> None:
-        """Counts the answer to a close, by its meaning."""
-        self._closes(result).inc()
+    def closes_answered(self, result: str, count: int) -> None:
+        """Counts the answers to closes, by their meaning."""
+        self._closes(result).inc(count)
 
     def close_acknowledged(self, lag_s: float) -> None:
         """Records how long it took to close a visible branch."""

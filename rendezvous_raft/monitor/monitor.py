@@ -12,36 +12,36 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from random import Random
+from typing import cast
 
 import structlog
 
+from rendezvous_raft.client.results import SubscriptionEvent
 from rendezvous_raft.errors import LimitExceeded
 from rendezvous_raft.monitor.closer import Closer, CloseVerdict
 from rendezvous_raft.monitor.feeds import Feeds, FeedStatus
 from rendezvous_raft.monitor.pacing import TokenRate
 from rendezvous_raft.monitor.ports import (
-    BranchClosed,
-    BranchOpened,
     FollowingProbe,
-    ListEnded,
     MetadataService,
     MonitorObserver,
     PendingBranch,
     Probe,
     ProbeMisconfigured,
     Selection,
-    SilentObserver,
 )
 from rendezvous_raft.monitor.prober import Prober
 from rendezvous_raft.monitor.schedule import INTERVAL_MAX_S, Schedule
 from rendezvous_raft.monitor.shards import ALL, Shards
 from rendezvous_raft.monitor.subscriber import Subscriber
 from rendezvous_raft.protocol.limits import PENDING_MAX
-from rendezvous_raft.types import BranchId, RequestId
+from rendezvous_raft.protocol.shard_map import ANY_REQUEST, request_id_in
+from rendezvous_raft.types import BranchId
 
 FLUSH_S = 5.0
 """How long `stop` waits until all closes are settled (M11)."""
@@ -53,6 +53,9 @@ REGISTRATION_MAX_S = 2.0
 """How long a close waits for the registration of its branch, if the data was faster."""
 EARLY_CLOSES_MAX = 4_096
 """Closes of unregistered branches at a time. While the service is down, their number would grow."""
+EARLY_PAUSE_S = 10.0
+"""How long a monitor sends no such closes after one was in vain. Each occupies a node and a call
+for `REGISTRATION_MAX_S`, and not every writer registers its branches."""
 CLOCK_SKEW_S = 5.0
 """Differences between the clocks of two machines up to this size are expected."""
 
@@ -80,6 +83,8 @@ class MonitorStatistics:
     """The change feeds of the datastore. Empty if it has none."""
     feeds_trusted: bool
     """Whether the feeds report all branches, so that few probes are necessary (M7)."""
+    feeds_resting: bool
+    """Whether the monitor does not follow the feeds, because it has too little use for them."""
     last_break: str | None
     """Why the subscription last ended. None if it never did."""
     denied: bool
@@ -95,8 +100,8 @@ class MonitorStatistics:
 class PendingView:
     """A pending branch as the status page shows it (M13)."""
 
-    branch_id: BranchId
-    request_id: RequestId
+    branch_id: str
+    request_id: str
     tag: str
     age_s: float
     tries: int
@@ -109,8 +114,7 @@ class PendingView:
 class OpenBranch:
     """What the monitor knows about a branch that is open in its region."""
 
-    opened: BranchOpened
-    branch: PendingBranch
+    opened: SubscriptionEvent
     since: float
     """Estimated time of the registration, on the loop's clock. Ages count from here."""
     visible_at: float | None = None
@@ -119,27 +123,13 @@ class OpenBranch:
     """Whether the change feeds have reported it."""
 
 
-class PendingSet:
+class PendingSet(dict[str, OpenBranch]):
     """The open branches by id. A complete list from the service replaces the set (M1)."""
 
     def __init__(self) -> None:
-        self._open: dict[BranchId, OpenBranch] = {}
-        self._listed: dict[str, set[BranchId]] = {}
+        super().__init__()
+        self._listed: dict[str, set[str]] = {}
         """By shard: the branches that were delivered since its list in progress began."""
-
-    def __len__(self) -> int:
-        return len(self._open)
-
-    def __contains__(self, branch_id: object) -> bool:
-        return branch_id in self._open
-
-    def __iter__(self) -> Iterator[OpenBranch]:
-        """Iterates in the order of arrival."""
-        return iter(self._open.values())
-
-    def get(self, branch_id: BranchId) -> OpenBranch | None:
-        """Returns the branch, or None if it is not pending."""
-        return self._open.get(branch_id)
 
     def begin_list(self, shard: str = ALL) -> None:
         """Starts a new list. Forgets the progress of a list that did not end."""
@@ -149,21 +139,14 @@ class PendingSet:
         """Forgets the progress of all lists."""
         self._listed.clear()
 
-    def add(self, opened: BranchOpened, *, since: float) -> bool:
-        """Adds a branch. Returns False if it was pending already."""
+    def add(self, opened: SubscriptionEvent, *, since: float) -> OpenBranch | None:
+        """Adds a branch and returns it. Returns None if it was pending already."""
         for listed in self._listed.values():
             listed.add(opened.branch_id)
-        if opened.branch_id in self._open:
-            return False
-        branch = PendingBranch(opened.branch_id, opened.locator)
-        self._open[opened.branch_id] = OpenBranch(opened, branch, since)
-        return True
-
-    def discard(self, branch_id: BranchId) -> OpenBranch | None:
-        """Removes a branch and returns it. Returns None if it was not pending."""
-        for listed in self._listed.values():
-            listed.discard(branch_id)
-        return self._open.pop(branch_id, None)
+        if opened.branch_id in self:
+            return None
+        known = self[opened.branch_id] = OpenBranch(opened, since)
+        return known
 
     def end_list(
         self, shard: str = ALL, owner_of: Callable[[str], str] = lambda _request_id: ALL
@@ -173,17 +156,13 @@ class PendingSet:
         if listed is None:
             return []
         gone = [
-            branch_id
-            for branch_id, known in self._open.items()
+            BranchId(branch_id)
+            for branch_id, known in self.items()
             if branch_id not in listed and owner_of(known.opened.request_id) == shard
         ]
         for branch_id in gone:
-            del self._open[branch_id]
+            del self[branch_id]
         return gone
-
-    def oldest(self) -> OpenBranch | None:
-        """Returns the branch that was registered first, or None. Takes linear time."""
-        return min(self._open.values(), key=lambda known: known.since, default=None)
 
 
 class Monitor:
@@ -210,7 +189,7 @@ class Monitor:
     ) -> None:
         self._selection = selection
         self._probe = probe
-        self._observer = observer or SilentObserver()
+        self._observer = observer or MonitorObserver()
         self._wall_s = wall_s
         random = random or Random()  # noqa: S311 - it only spreads load
         self._pending = PendingSet()
@@ -221,7 +200,8 @@ class Monitor:
         self._synced_shards: set[str] = set()
         self._left_out: set[str] = set()
         """The shards whose current list had a branch for which there was no room."""
-        self._feeds_report = False
+        self._early_from = 0.0
+        """When the pause of the early closes ends. 0: there is none."""
         self._registration_was_late = False
         """Whether the feeds had reported the last branch before the service delivered it."""
         self._prober = Prober(
@@ -247,20 +227,20 @@ class Monitor:
                 now=_now,
             )
         new_closer = partial(Closer, region=selection.region, random=random, now=_now)
-        self._early_closer = new_closer(
-            metadata=metadata,
-            on_settled=self._settled_early,
-            observer=SilentObserver(),
-            await_registration_s=REGISTRATION_MAX_S,
-        )
         self._shards = Shards(
             metadata=metadata,
             selection=selection,
-            target=self,
+            changed=self._shards_changed,
             new_subscriber=partial(
                 Subscriber, target=self, observer=self._observer, random=random, now=_now
             ),
             new_closer=partial(new_closer, on_settled=self._settled, observer=self._observer),
+            new_early_closer=partial(
+                new_closer,
+                on_settled=self._settled_early,
+                observer=MonitorObserver(),
+                await_registration_s=REGISTRATION_MAX_S,
+            ),
         )
 
     async def run(self) -> None:
@@ -277,13 +257,11 @@ class Monitor:
             async with asyncio.TaskGroup() as parts:
                 probing = parts.create_task(self._prober.run())
                 following = parts.create_task(self._follow_feeds())
-                closing_early = parts.create_task(self._early_closer.run())
                 subscribing = parts.create_task(self._subscribe())
                 await self._stopping.wait()
                 probing.cancel()
                 following.cancel()
-                closing_early.cancel()
-                self._close_visible()  # their early closes end with their closer
+                self._close_visible()  # nobody waits for their early closes
                 closers, deadline = tuple(self._shards.closers.values()), _now() + FLUSH_S
                 for closer in closers:
                     await closer.flush(timeout_s=deadline - _now())
@@ -329,7 +307,7 @@ class Monitor:
     def statistics(self) -> MonitorStatistics:
         """Returns the current state. Takes time linear in the number of pending branches."""
         now = _now()
-        oldest = self._pending.oldest()
+        oldest = min((known.since for known in self._pending.values()), default=now)
         closers = self._shards.closers.values()
         # A shard that is not synced comes first: its break says why the monitor is not ready.
         subscribers = sorted(
@@ -341,12 +319,13 @@ class Monitor:
             endpoints=self._probe.endpoints,
             pending=len(self._pending),
             closing=sum(map(len, closers)),
-            oldest_pending_s=0.0 if oldest is None else max(0.0, now - oldest.since),
+            oldest_pending_s=max(0.0, now - oldest),
             synced=self._synced.is_set(),
             datastore_ready=self._datastore_ready(now),
             datastore_error=self._prober.last_error,
             feeds=() if self._feeds is None else self._feeds.statuses,
             feeds_trusted=self._feeds is not None and self._feeds.trusted,
+            feeds_resting=self._feeds is not None and self._feeds.are_resting,
             last_break=subscribers[0][1].last_break,
             denied=any(closer.denied for closer in closers),
         )
@@ -354,7 +333,7 @@ class Monitor:
     def pending(self, *, limit: int) -> tuple[PendingView, ...]:
         """Returns at most `limit` pending branches, oldest first."""
         now = _now()
-        known = sorted(self._pending, key=lambda branch: branch.since)[:limit]
+        known = sorted(self._pending.values(), key=lambda branch: branch.since)[:limit]
         return tuple(self._view(branch, now) for branch in known)
 
     # Called by the subscriber (`DeliveryTarget`).
@@ -364,7 +343,7 @@ class Monitor:
         self._pending.begin_list(shard)
         self._left_out.discard(shard)
 
-    def opened(self, delivery: BranchOpened, *, live: bool) -> None:
+    def opened(self, event: SubscriptionEvent, *, live: bool) -> None:
         """Adds an open branch to the pending set and the schedule.
 
         If the pending set is full, a branch of the list is skipped rather than refused: the list
@@ -374,31 +353,38 @@ class Monitor:
             LimitExceeded: The pending set is full and the branch is new. This ends the
                 subscription, and the subscriber starts another one later.
         """
-        if len(self._pending) >= PENDING_MAX and delivery.branch_id not in self._pending:
+        branch_id, feeds = cast("BranchId", event.branch_id), self._feeds
+        if len(self._pending) >= PENDING_MAX and branch_id not in self._pending:
             if live:
                 raise _too_many()
-            self._left_out.add(self._shards.owner_of(delivery.request_id))
+            self._left_out.add(self._shards.owner_of(event.request_id))
             return
-        since = self._opened_since(delivery) if live else self._listed_since(delivery)
-        if not self._pending.add(delivery, since=since):
+        now = _now()
+        since = self._opened_since(event, now) if live else self._listed_since(event, now)
+        known = self._pending.add(event, since=since)
+        if known is None:
             return
-        if self._feeds is not None:
-            self._registration_was_late = self._feeds.take(delivery.branch_id)
-        if self._registration_was_late:
-            self._schedule.reported_first(_now() - since)
-            self.reported(delivery.branch_id)
+        if feeds is not None:
+            feeds.note_event()
+            self._registration_was_late = known.reported = feeds.take(branch_id)
+            if live and self._shards.hinted_by(branch_id) != self._shards.owner_of(
+                event.request_id
+            ):
+                self._pause_early_closes()
+        if known.reported:
+            self._schedule.reported_first(now - since)
+            self._found(known, now)
         else:
-            self._schedule.add(delivery.branch_id, since)
+            self._schedule.add(branch_id, since)
             self._prober.schedule_changed()
 
-    def closed(self, delivery: BranchClosed) -> None:
+    def closed(self, event: SubscriptionEvent) -> None:
         """Removes a branch that somebody closed, or that expired."""
-        known = self._pending.discard(delivery.branch_id)
-        self._schedule.remove(delivery.branch_id)
-        if self._feeds is not None and known is not None and known.visible_at is not None:
-            self._feeds.closed(delivery.branch_id, was_reported=known.reported)
+        self._remove(cast("BranchId", event.branch_id), is_closed=True)
+        if self._feeds is not None:
+            self._feeds.note_event()
 
-    def list_ended(self, delivery: ListEnded, shard: str = ALL) -> None:
+    def list_ended(self, revision: int, shard: str = ALL) -> None:
         """Removes every branch that the list did not contain.
 
         Raises:
@@ -413,11 +399,13 @@ class Monitor:
         if len(self._synced_shards) < len(self._shards.subscribers):
             return
         self._synced.set()
+        if self._streaming_until is not None:
+            self._shards.ask_again.ring()
         _log.info(
             "monitor_synced",
             service=self._selection.service,
             region=self._selection.region,
-            revision=delivery.revision,
+            revision=revision,
             pending=len(self._pending),
         )
 
@@ -428,137 +416,167 @@ class Monitor:
         self._synced.clear()
         self._synced_shards.discard(shard)
 
-    def shards_changed(self) -> None:
-        """Starts over with new subscriptions and closers. See `ShardsTarget`."""
+    def _shards_changed(self) -> None:
+        """Starts over with new subscriptions and closers."""
         self.stream_broke()
         self._synced_shards.clear()
         self._pending.abandon_lists()
-        self.feeds_report(self._feeds_report)
+        self._allow_delays()
         self._close_visible()
 
     # Called by the prober (`ProbeTarget`).
 
-    def branch(self, branch_id: BranchId) -> PendingBranch | None:
-        """Returns the branch to probe for, or None if it is no longer pending."""
-        known = self._pending.get(branch_id)
-        return None if known is None else known.branch
+    def branches(self, branch_ids: Sequence[BranchId]) -> list[PendingBranch]:
+        """Returns those of the branches that are pending and have not been found visible yet."""
+        return [
+            PendingBranch(branch_id, known.opened.locator)
+            for branch_id in branch_ids
+            if (known := self._pending.get(branch_id)) and known.visible_at is None
+        ]
 
-    def is_awaited(self, branch_id: BranchId) -> bool:
-        """Whether the branch is pending and has not been found visible yet."""
-        known = self._pending.get(branch_id)
-        return known is not None and known.visible_at is None
-
-    def found_visible(self, branch_id: BranchId) -> None:
-        """Queues the close of a visible branch."""
-        known = self._pending.get(branch_id)
-        if known is None or known.visible_at is not None:
-            return
-        known.visible_at = _now()
-        registered_at_s = known.opened.registered_at_s
-        if registered_at_s is None:
-            self._observer.became_visible(known.visible_at - known.since)
-        else:
-            self._observer.became_visible(max(0.0, self._wall_s() - registered_at_s))
-        if known.opened.is_global or branch_id not in self._early_closer:
-            self._close(known.opened)
+    def found_visible(self, branch_ids: Iterable[BranchId]) -> None:
+        """Queues the closes of visible branches."""
+        now = _now()
+        for known in filter(None, map(self._pending.get, branch_ids)):
+            self._found(known, now)
 
     # Called by the feeds (`FeedTarget`).
 
-    def reported(self, branch_id: BranchId) -> bool:
-        """Queues the close of a branch, unless it is not pending."""
-        known = self._pending.get(branch_id)
-        if known is None:
-            return False
-        known.reported = True
-        self._schedule.reported(branch_id, _now())
-        self.found_visible(branch_id)
-        return True
+    def reported(self, branch_ids: Sequence[BranchId], *, is_live: bool) -> list[BranchId]:
+        """Queues the closes of visible branches, and returns those that are not pending.
 
-    def reported_early(self, branch_id: BranchId) -> None:
-        """Closes a branch whose data was faster than its registration.
-
-        Readers that already know the branch then do not wait for its registration.
-
-        With tags, the monitor does nothing, because other monitors may ask other servers. In a
-        group, an unknown branch usually belongs to another member. So the monitor only closes it if
-        its own last branch was late. With several shards, it does nothing either: a marker does
-        not name its request, so every shard would have to handle every close.
+        If these are new, their data was faster than their registration. It closes them too, so
+        readers that already know them do not wait for the registration.
         """
-        selection = self._selection
-        if self._shards.are_several:
-            return
-        is_late = not selection.group or self._registration_was_late
-        if is_late and not selection.tags and len(self._early_closer) < EARLY_CLOSES_MAX:
-            self._early_closer.close_soon(branch_id, is_global=False)
+        now, unknown = _now(), []
+        if 0 < self._early_from <= now:
+            self._early_from = 0.0
+            self._allow_delays()
+        for branch_id in branch_ids:
+            if (known := self._pending.get(branch_id)) is None:
+                unknown.append(branch_id)
+            else:
+                known.reported = True
+                self._schedule.reported(branch_id, now)
+                self._found(known, now)
+        if unknown and is_live and self.closes_early():
+            self._close_early(unknown)
+        return unknown
 
-    def feeds_trusted(self, trusted: bool) -> None:  # noqa: FBT001 - see `FeedTarget`
+    def closes_early(self) -> bool:
+        """Returns whether the monitor closes reported branches that it does not know.
+
+        With tags it does not, because other monitors may ask other servers. In a group, an unknown
+        branch usually belongs to another member. So it only does if its own last branch was late.
+        """
+        is_late = not self._selection.group or self._registration_was_late
+        return is_late and not self._selection.tags and _now() >= self._early_from
+
+    def is_idle(self) -> bool:
+        """Returns whether no branch is pending."""
+        return not self._pending
+
+    def feeds_changed(self) -> None:
         """Probes less often while the feeds report everything, and as usual otherwise."""
-        self._schedule.relax(trusted)
+        self._schedule.relax(self._feeds is not None and self._feeds.trusted)
         self._prober.schedule_changed()
+        self._allow_delays()
 
-    def feeds_report(self, report: bool) -> None:  # noqa: FBT001 - see `FeedTarget`
-        """Lets the service delay its log while `reported_early` closes every branch (W8)."""
-        self._feeds_report = report
-        is_partial = self._selection.group or self._selection.tags or self._shards.are_several
-        for closer in (self._early_closer, *self._shards.closers.values()):
-            closer.may_delay = report and not is_partial
+    def _allow_delays(self) -> None:
+        """Lets the service delay its log while the monitor closes every branch early (W8)."""
+        are_reporting = self._feeds is not None and self._feeds.are_reporting
+        may_delay = are_reporting and not self._selection.group and self.closes_early()
+        for closer in (*self._shards.early_closers.values(), *self._shards.closers.values()):
+            closer.may_delay = may_delay
 
-    def _closer_of(self, branch: BranchOpened) -> Closer:
-        return self._shards.closers[self._shards.closer_name(branch)]
+    def _close_early(self, branch_ids: list[BranchId]) -> None:
+        for name, some in groupby(branch_ids, self._shards.hinted_by):
+            closer = None if name is None else self._shards.early_closers[name]
+            # A delivered branch waits for its early close, so that must not wait in a queue.
+            if closer is not None and len(closer) < EARLY_CLOSES_MAX and not closer.is_busy:
+                request_id = request_id_in(name, ANY_REQUEST) if name else ""
+                for branch_id in some:
+                    closer.close_soon(branch_id, is_global=False, request_id=request_id)
 
-    def _close(self, branch: BranchOpened) -> None:
+    def _pause_early_closes(self) -> None:
+        self._early_from = _now() + EARLY_PAUSE_S
+        self._allow_delays()
+
+    def _found(self, known: OpenBranch, now: float) -> None:
+        if known.visible_at is not None:
+            return
+        known.visible_at, opened = now, known.opened
+        if opened.registered_at is None:
+            self._observer.became_visible(now - known.since)
+        else:
+            lag_s = self._wall_s() - opened.registered_at.timestamp()
+            self._observer.became_visible(max(0.0, lag_s))
+        early_closer = self._shards.early_closers[self._shards.owner_of(opened.request_id)]
+        if opened.is_global or opened.branch_id not in early_closer:
+            self._close(opened)
+
+    def _close(self, branch: SubscriptionEvent) -> None:
         name = self._shards.closer_name(branch)
         closer, request_id = self._shards.closers[name], "" if name == ALL else branch.request_id
-        closer.close_soon(branch.branch_id, is_global=branch.is_global, request_id=request_id)
+        branch_id = cast("BranchId", branch.branch_id)
+        closer.close_soon(branch_id, is_global=branch.is_global, request_id=request_id)
 
     def _close_visible(self) -> None:
-        for known in self._pending:
+        for known in self._pending.values():
             if known.visible_at is not None:
                 self._close(known.opened)
 
-    def _settled_early(self, branch_id: BranchId, verdict: CloseVerdict) -> None:
-        """Settles a branch that was delivered while its early close was in flight."""
-        known = self._pending.get(branch_id)
-        is_closed = verdict in {CloseVerdict.CLOSED, CloseVerdict.ALREADY}
-        if is_closed:
-            self._observer.close_answered(verdict.value)
-        if known is None or known.visible_at is None or branch_id in self._closer_of(known.opened):
-            return
-        if is_closed:
-            self._settled(branch_id, verdict)
-        else:
-            self._close(known.opened)
+    def _settled_early(self, branch_ids: list[BranchId], verdict: CloseVerdict) -> None:
+        """Settles the branches that were delivered while their early closes were in flight."""
+        if verdict.is_success:
+            self._observer.closes_answered(verdict.value, len(branch_ids))
+        for branch_id in branch_ids:
+            known = self._pending.get(branch_id)
+            if known is None and verdict is CloseVerdict.NOT_FOUND:
+                self._pause_early_closes()
+            if known is None or known.visible_at is None:
+                continue
+            if not verdict.is_success:
+                self._close(known.opened)
+            elif branch_id not in self._shards.closers[self._shards.closer_name(known.opened)]:
+                self._settled([branch_id], verdict)
 
-    def _settled(self, branch_id: BranchId, verdict: CloseVerdict) -> None:
-        known = self._pending.discard(branch_id)
-        self._schedule.remove(branch_id)
-        acknowledged = verdict in {CloseVerdict.CLOSED, CloseVerdict.ALREADY}
-        if known is not None and known.visible_at is not None and acknowledged:
-            self._observer.close_acknowledged(_now() - known.visible_at)
-            if self._feeds is not None:
-                self._feeds.closed(branch_id, was_reported=known.reported)
+    def _settled(self, branch_ids: list[BranchId], verdict: CloseVerdict) -> None:
+        now, is_closed = _now(), verdict.is_success
+        for branch_id in branch_ids:
+            known = self._remove(branch_id, is_closed=is_closed)
+            if known is not None and known.visible_at is not None and is_closed:
+                self._observer.close_acknowledged(now - known.visible_at)
 
-    def _opened_since(self, delivery: BranchOpened) -> float:
+    def _remove(self, branch_id: BranchId, *, is_closed: bool) -> OpenBranch | None:
+        known = self._pending.pop(branch_id, None)
+        if known is None:
+            return None
+        if known.visible_at is None:
+            self._schedule.remove(branch_id)
+        elif is_closed and self._feeds is not None:
+            self._feeds.closed(branch_id, was_reported=known.reported)
+        return known
+
+    def _opened_since(self, event: SubscriptionEvent, now: float) -> float:
         """Estimates when a branch was registered that arrived after the list.
 
         Without a group, it was registered just now. In a group, it may be an old branch that
         another member has left behind. An age within the expected clock skew counts as new.
         """
-        now = _now()
-        since = self._listed_since(delivery) if self._selection.group else now
+        since = self._listed_since(event, now) if self._selection.group else now
         return since if now - since > CLOCK_SKEW_S else now
 
-    def _listed_since(self, delivery: BranchOpened) -> float:
+    def _listed_since(self, event: SubscriptionEvent, now: float) -> float:
         """Estimates when a branch of the list was registered, on the loop's clock.
 
         The estimate depends on the clocks of two machines, which may differ. The end of the
         previous subscription limits the error: a branch that it did not deliver was registered
         later. In a group this does not hold, because another member may have received the branch.
         """
-        now = _now()
         since = now
-        if delivery.registered_at_s is not None:
-            since -= max(0.0, self._wall_s() - delivery.registered_at_s)
+        if event.registered_at is not None:
+            since -= max(0.0, self._wall_s() - event.registered_at.timestamp())
         if self._streaming_until is not None and not self._selection.group:
             since = max(since, self._streaming_until)
         return since
@@ -570,7 +588,7 @@ class Monitor:
         return self._prober.last_error is None or now - answered_at < DATASTORE_SILENT_S
 
     def _view(self, known: OpenBranch, now: float) -> PendingView:
-        history = self._schedule.history(known.opened.branch_id)
+        history = self._schedule.history(BranchId(known.opened.branch_id))
         tries, last_result, next_probe_in_s = 0, "visible, closing", None
         if history is not None:
             outcome = history.last_outcome

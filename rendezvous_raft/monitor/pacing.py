@@ -81,20 +81,28 @@ class Wakeup:
     """Wakes one sleeping task. A ring while nobody sleeps ends the next sleep at once."""
 
     def __init__(self) -> None:
-        self._event = asyncio.Event()
+        self._has_rung = False
+        self._sleep: asyncio.Future[None] | None = None
 
     def ring(self) -> None:
         """Wakes the sleeper. Never blocks."""
-        self._event.set()
+        if not self._has_rung:
+            self._has_rung = True
+            if self._sleep is not None and not self._sleep.done():
+                self._sleep.set_result(None)
 
     async def wait_until(self, at: float | None) -> None:
         """Sleeps until `ring` is called, or until `at` on the loop's clock if that is given."""
-        try:
-            async with asyncio.timeout_at(at):
-                await self._event.wait()
-        except TimeoutError:
-            return
-        self._event.clear()
+        if not self._has_rung:
+            loop = asyncio.get_running_loop()
+            self._sleep = loop.create_future()
+            timer = None if at is None else loop.call_at(at, self.ring)
+            try:
+                await self._sleep
+            finally:
+                if timer is not None:
+                    timer.cancel()
+        self._has_rung = False
 
 
 def raise_if_cancelled() -> None:

@@ -10,8 +10,9 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
-from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.types import BranchId, Region, RequestId, Revision, Service, Tag
+from rendezvous_raft.client.arguments import CloseSpec
+from rendezvous_raft.client.results import CloseResult, SubscriptionEvent
+from rendezvous_raft.types import BranchId, Region, Service, Tag
 
 
 class ProbeError(Exception):
@@ -160,62 +161,11 @@ class Selection:
     """Only the branches of this shard. The monitor sets it for each of its subscriptions."""
 
 
-@dataclass(frozen=True, slots=True)
-class BranchOpened:
-    """Delivery: a monitored branch is open in the region."""
-
-    branch_id: BranchId
-    request_id: RequestId
-    tag: Tag
-    locator: bytes
-    registered_at_s: float | None
-    """Unix time of the registration, by the clock of the node that received it. None if unknown."""
-    is_global: bool
-    revision: Revision
-
-
-@dataclass(frozen=True, slots=True)
-class BranchClosed:
-    """Delivery: a branch was closed in the region, or it expired."""
-
-    branch_id: BranchId
-    revision: Revision
-
-
-@dataclass(frozen=True, slots=True)
-class ListEnded:
-    """Delivery: every branch that was open at `revision` has been delivered."""
-
-    revision: Revision
-
-
-Delivery = BranchOpened | BranchClosed | ListEnded
-
-
-@dataclass(frozen=True, slots=True)
-class BranchClose:
-    """A close to send. An empty region closes a global branch."""
-
-    branch_id: BranchId
-    region: Region
-    request_id: str = ""
-    """Names the shard of the branch. Empty: the close goes to all shards."""
-
-
-@dataclass(frozen=True, slots=True)
-class CloseAnswer:
-    """The service's answer to one close of a batch."""
-
-    closed: bool
-    already_closed: bool
-    failure: RendezvousError | None = None
-
-
 class MetadataService(Protocol):
     """The part of the metadata service that a monitor uses."""
 
-    def subscribe(self, selection: Selection) -> AsyncGenerator[Delivery, None]:
-        """Yields the open branches, then a `ListEnded`, then changes as they happen (U1).
+    def subscribe(self, selection: Selection) -> AsyncGenerator[SubscriptionEvent, None]:
+        """Yields the open branches, then `SYNCED`, then changes as they happen (U1).
 
         Raises:
             RendezvousError: The stream broke. Subscribe again.
@@ -224,12 +174,12 @@ class MetadataService(Protocol):
 
     async def close_branches(
         self,
-        closes: Sequence[BranchClose],
+        closes: Sequence[CloseSpec],
         *,
         timeout_s: float,
         await_registration_s: float = 0.0,
         may_delay: bool = False,
-    ) -> Sequence[CloseAnswer]:
+    ) -> Sequence[CloseResult]:
         """Closes a batch of branches, and returns one answer per close, in order (W5).
 
         Blocks up to `await_registration_s` for branches that are not registered yet. With
@@ -251,75 +201,35 @@ class ShardedService(MetadataService, Protocol):
         ...
 
 
-class MonitorObserver(Protocol):
-    """Receives events of one monitor, for metrics. Methods must be fast and must not raise."""
+class MonitorObserver:
+    """Receives events of one monitor, and ignores them. Overrides must be fast and not raise."""
 
     def endpoint_probed(self, report: EndpointReport) -> None:
         """An endpoint took part in a probe."""
-        ...
 
     def became_visible(self, lag_s: float) -> None:
         """A branch was found visible, `lag_s` after its registration."""
-        ...
 
     def superseded(self, count: int) -> None:
         """A probe also found `count` pending branches that it was not asked for."""
-        ...
 
     def feed_changed(self, endpoint: str, *, works: bool) -> None:
         """The change feed of an endpoint works, or has failed."""
-        ...
 
     def feed_missed(self) -> None:
         """A branch was closed that the change feeds had not reported."""
-        ...
 
     def batch_sent(self, size: int) -> None:
         """A batch of closes was sent."""
-        ...
 
-    def close_answered(self, result: str) -> None:
-        """A close was answered. `result` is the value of a `closer.CloseVerdict`."""
-        ...
+    def closes_answered(self, result: str, count: int) -> None:
+        """Some closes were answered. `result` is the value of a `closer.CloseVerdict`."""
 
     def close_acknowledged(self, lag_s: float) -> None:
         """A branch was closed, `lag_s` after it was found visible."""
-        ...
 
     def resubscribed(self, reason: str) -> None:
         """The stream ended, and the monitor subscribes again.
 
         `reason` is the code of an error, or `ended`.
         """
-        ...
-
-
-class SilentObserver:
-    """Ignores every event. For tests and for monitors inside other programs."""
-
-    def endpoint_probed(self, report: EndpointReport) -> None:
-        """Ignores the event."""
-
-    def became_visible(self, lag_s: float) -> None:
-        """Ignores the event."""
-
-    def superseded(self, count: int) -> None:
-        """Ignores the event."""
-
-    def feed_changed(self, endpoint: str, *, works: bool) -> None:
-        """Ignores the event."""
-
-    def feed_missed(self) -> None:
-        """Ignores the event."""
-
-    def batch_sent(self, size: int) -> None:
-        """Ignores the event."""
-
-    def close_answered(self, result: str) -> None:
-        """Ignores the event."""
-
-    def close_acknowledged(self, lag_s: float) -> None:
-        """Ignores the event."""
-
-    def resubscribed(self, reason: str) -> None:
-        """Ignores the event."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Protocol
 
@@ -44,16 +44,12 @@ _log = structlog.get_logger(__name__)
 class ProbeTarget(Protocol):
     """Keeps the pending branches, and receives those that are visible. Never blocks."""
 
-    def branch(self, branch_id: BranchId) -> PendingBranch | None:
-        """Returns the branch to probe for, or None if it is no longer pending."""
+    def branches(self, branch_ids: Sequence[BranchId]) -> list[PendingBranch]:
+        """Returns those of the branches that are pending and have not been found visible yet."""
         ...
 
-    def is_awaited(self, branch_id: BranchId) -> bool:
-        """Whether the branch is pending and has not been found visible yet."""
-        ...
-
-    def found_visible(self, branch_id: BranchId) -> None:
-        """A pending branch is visible."""
+    def found_visible(self, branch_ids: Iterable[BranchId]) -> None:
+        """Some pending branches are visible."""
         ...
 
 
@@ -158,8 +154,7 @@ class Prober:
             _log.warning("datastore_warning", warning=warning, **self._names())
 
     async def _probe_for(self, branch_ids: list[BranchId]) -> None:
-        known = [self._target.branch(branch_id) for branch_id in branch_ids]
-        pending = [branch for branch in known if branch is not None]
+        pending = self._target.branches(branch_ids)
         started_at = self._now()
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
@@ -193,18 +188,22 @@ class Prober:
         visible = result.visible - result.absent - result.failed.keys()
         reports = result.reports or self._default_reports(result, seconds=seconds)
         outages = [report.error for report in reports if report.error is not None]
-        for branch in pending:
+        superseded = self._target.branches(sorted(visible - probed))
+        if superseded:
+            self._observer.superseded(len(superseded))
+        found = []
+        for branch in (*pending, *superseded):
             branch_id = branch.branch_id
             if branch_id in visible:
                 self._schedule.result(branch_id, ProbeOutcome.VISIBLE, now)
-                self._target.found_visible(branch_id)
+                found.append(branch_id)
             elif branch_id in result.absent:
                 self._schedule.result(branch_id, ProbeOutcome.ABSENT, now)
             elif outages:
                 self._schedule.put_back([branch_id])
             else:
                 self._schedule.result(branch_id, ProbeOutcome.FAILED, now)
-        self._take_superseded(sorted(visible - probed))
+        self._target.found_visible(found)
         for report in reports:
             self._observer.endpoint_probed(report)
         # Without one of the endpoints, no branch can be found visible (V2). So the pause applies to
@@ -219,14 +218,6 @@ class Prober:
                 _log.warning(
                     "branch_not_probed", branch_id=branch_id, error=str(error), **self._names()
                 )
-
-    def _take_superseded(self, branch_ids: Sequence[BranchId]) -> None:
-        awaited = [branch_id for branch_id in branch_ids if self._target.is_awaited(branch_id)]
-        if awaited:
-            self._observer.superseded(len(awaited))
-        for branch_id in awaited:
-            self._schedule.result(branch_id, ProbeOutcome.VISIBLE, self._now())
-            self._target.found_visible(branch_id)
 
     def _default_reports(
         self, result: ProbeResult, *, seconds: float

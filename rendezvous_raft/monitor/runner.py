@@ -8,6 +8,7 @@ exits with status 1.
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import socket
 from collections.abc import Callable
@@ -249,6 +250,7 @@ async def _serve_until_signal(config: MonitorConfig) -> None:
 
     async def report_start() -> None:
         await process.wait_started()
+        gc.freeze()  # otherwise each full collection visits all modules
         systemd.started(is_live=lambda: True)  # like /livez: the event loop runs
 
     loop = asyncio.get_running_loop()

@@ -19,6 +19,7 @@ no lag could be shorter than the time to the first probe, and the percentile cou
 
 from __future__ import annotations
 
+import bisect
 import enum
 import heapq
 import math
@@ -26,7 +27,6 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import NamedTuple
 
 from rendezvous_raft.types import BranchId
 
@@ -95,13 +95,6 @@ class _Scheduled:
     last_outcome: ProbeOutcome | None = None
 
 
-class _UsualLags(NamedTuple):
-    """The range of the recent visibility lags, without the unusually short and long ones."""
-
-    shortest_s: float
-    longest_s: float
-
-
 class Schedule:
     """Hands out branches when they are due, in order of due time, and young branches first."""
 
@@ -113,9 +106,8 @@ class Schedule:
         self._ticket = 0
         self._old_credit = 0
         self._factor = 1
-        self._lags: deque[float] = deque(maxlen=LAGS_MAX)
-        self._usual_lags: _UsualLags | None = _UsualLags(FIRST_PROBE_DEFAULT_S, math.inf)
-        """None after a new lag, until it is computed again."""
+        self._lags: deque[float] = deque()
+        self._sorted_lags: list[float] = []
 
     def __len__(self) -> int:
         """Returns the number of branches in the schedule, including those being probed for."""
@@ -127,7 +119,7 @@ class Schedule:
     @property
     def first_probe_s(self) -> float:
         """Seconds from the registration of a new branch to the first probe for it (M5)."""
-        return min(self._usual().shortest_s, INTERVAL_MAX_S)
+        return min(self._usual_lags()[0], INTERVAL_MAX_S)
 
     def add(self, branch_id: BranchId, at: float) -> None:
         """Schedules probes for a branch that was registered at `at`.
@@ -226,8 +218,7 @@ class Schedule:
     def reported_first(self, age_s: float) -> None:
         """Learns the lag of a branch that needs no probe, because its report came before it."""
         if age_s <= 2 * INTERVAL_MAX_S:
-            self._lags.append(max(age_s, 0.0))
-            self._usual_lags = None
+            self._add_lag(max(age_s, 0.0))
 
     def put_back(self, branch_ids: Iterable[BranchId]) -> None:
         """Takes back branches that could not be probed for. Their due times stay the same."""
@@ -309,24 +300,29 @@ class Schedule:
         if scheduled.absent_at is None and now - scheduled.at > 2 * INTERVAL_MAX_S:
             return  # the first probe came long after the registration, so the lag is unknown
         lag_s = (arrived_after + now) / 2 - scheduled.at
-        self._lags.append(max(lag_s, 0.0))
-        self._usual_lags = None
+        self._add_lag(max(lag_s, 0.0))
 
-    def _usual(self) -> _UsualLags:
-        if self._usual_lags is None:
-            ordered = sorted(self._lags)
-            rank = int(LAG_QUANTILE * (len(ordered) - 1))
-            self._usual_lags = _UsualLags(ordered[rank], ordered[-1 - rank])
-        return self._usual_lags
+    def _add_lag(self, lag_s: float) -> None:
+        if len(self._lags) == LAGS_MAX:
+            del self._sorted_lags[bisect.bisect_left(self._sorted_lags, self._lags.popleft())]
+        self._lags.append(lag_s)
+        bisect.insort(self._sorted_lags, lag_s)
+
+    def _usual_lags(self) -> tuple[float, float]:
+        """Returns the range of the recent lags, without the unusually short and long ones."""
+        if not (lags := self._sorted_lags):
+            return FIRST_PROBE_DEFAULT_S, math.inf
+        rank = int(LAG_QUANTILE * (len(lags) - 1))
+        return lags[rank], lags[-1 - rank]
 
     def _next_interval_s(self, scheduled: _Scheduled, *, age_s: float) -> float:
         """Returns the pause after a probe that found nothing (M5)."""
         if age_s > OLD_AGE_S:
             interval_s = max(scheduled.interval_s, INTERVAL_MAX_S) * OLD_GROWTH
             return min(interval_s, OLD_INTERVAL_MAX_S)
-        usual = self._usual()
-        spread_s = usual.longest_s - usual.shortest_s
-        overdue_s = age_s - usual.shortest_s  # negative while the data is not expected yet
+        shortest_s, longest_s = self._usual_lags()
+        spread_s = longest_s - shortest_s
+        overdue_s = age_s - shortest_s  # negative while the data is not expected yet
         interval_s = max(AGE_FACTOR * overdue_s, SPREAD_FACTOR * spread_s, -overdue_s)
         # After an outage, the recent lags say nothing about the next write, but its age does.
         interval_s = min(interval_s, AGE_FACTOR * age_s)

@@ -3,28 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
 from rendezvous_raft.client.arguments import CloseSpec
-from rendezvous_raft.client.results import (
-    CloseBranchesResult,
-    SubscriptionEvent,
-    SubscriptionEventKind,
-)
+from rendezvous_raft.client.results import CloseBranchesResult, CloseResult, SubscriptionEvent
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.monitor.ports import (
-    BranchClose,
-    BranchClosed,
-    BranchOpened,
-    CloseAnswer,
-    Delivery,
-    ListEnded,
-    Selection,
-)
+from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.protocol.shard_map import ShardMap
-from rendezvous_raft.types import BranchId, RequestId, Revision, Tag
 
 MAP_TIMEOUT_S = 10.0
 
@@ -82,56 +69,29 @@ class SdkMetadataService:
             self._shards = tuple(shard.name for shard in found.shards)
         return self._shards
 
-    async def subscribe(self, selection: Selection) -> AsyncGenerator[Delivery, None]:
+    def subscribe(self, selection: Selection) -> AsyncGenerator[SubscriptionEvent, None]:
         """Yields the open branches, then changes. Always starts with the full list."""
-        events = self._subscribe(
+        return self._subscribe(
             selection.service,
             selection.region,
             tags=selection.tags,
             group=selection.group,
             shard=selection.shard,
         )
-        async with aclosing(events) as stream:
-            async for event in stream:
-                yield _delivery(event)
 
     async def close_branches(
         self,
-        closes: Sequence[BranchClose],
+        closes: Sequence[CloseSpec],
         *,
         timeout_s: float,
         await_registration_s: float = 0.0,
         may_delay: bool = False,
-    ) -> Sequence[CloseAnswer]:
+    ) -> Sequence[CloseResult]:
         """Closes a batch in one call. The SDK retries the call within `timeout_s`."""
-        specs = [CloseSpec(one.branch_id, one.region, request_id=one.request_id) for one in closes]
         answer = await self._client.close_branches(
-            specs,
+            closes,
             await_registration=await_registration_s or None,
             timeout=timeout_s,
             may_delay=may_delay,
         )
-        return [
-            CloseAnswer(result.closed, result.already_closed, result.failure)
-            for result in answer.results
-        ]
-
-
-def _delivery(event: SubscriptionEvent) -> Delivery:
-    revision = Revision(event.revision)
-    match event.kind:
-        case SubscriptionEventKind.SYNCED:
-            return ListEnded(revision)
-        case SubscriptionEventKind.CLOSED:
-            return BranchClosed(BranchId(event.branch_id), revision)
-        case SubscriptionEventKind.OPEN:
-            registered_at = event.registered_at
-            return BranchOpened(
-                branch_id=BranchId(event.branch_id),
-                request_id=RequestId(event.request_id),
-                tag=Tag(event.tag),
-                locator=event.locator,
-                registered_at_s=None if registered_at is None else registered_at.timestamp(),
-                is_global=event.is_global,
-                revision=revision,
-            )
+        return answer.results

@@ -1,8 +1,8 @@
 """Gives each shard its own subscription and closer, so that one that is down delays no other.
 
 A monitor begins with one subscription to everything, which is all that a single cluster needs. It
-asks for the shards regularly, and starts over when one has joined or retired. The new lists also
-deliver the branches that the home shard has adopted.
+asks for the shards, and starts over when one has joined or retired. The new lists also deliver the
+branches that the home shard has adopted.
 """
 
 from __future__ import annotations
@@ -10,53 +10,53 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Protocol
 
+from rendezvous_raft.client.results import SubscriptionEvent
 from rendezvous_raft.monitor.closer import Closer
-from rendezvous_raft.monitor.ports import BranchOpened, MetadataService, Selection, ShardedService
+from rendezvous_raft.monitor.pacing import Wakeup
+from rendezvous_raft.monitor.ports import MetadataService, Selection, ShardedService
 from rendezvous_raft.monitor.subscriber import Subscriber
-from rendezvous_raft.protocol.shard_map import HOME, is_generated, shard_of
+from rendezvous_raft.protocol.shard_map import HINT_LENGTH, HOME, hint_of, is_generated, shard_of
 
 MAP_INTERVAL_S = 2.0
 """How often a monitor asks for the shards. A new one waits for its subscription."""
+SINGLE_MAP_INTERVAL_S = 60.0
+"""The same for a single cluster, whose node ends the subscription when a shard joins."""
 ALL = ""
 """The name of the only subscription while the monitor knows of one shard at most, and of the
 closer whose closes name no request."""
 
 
-class ShardsTarget(Protocol):
-    """The monitor."""
-
-    def shards_changed(self) -> None:
-        """All subscriptions and closers have been replaced, and the queued closes are lost."""
-        ...
-
-
 class Shards:
-    """The subscribers and closers of one monitor, by the name of their shard."""
+    """The subscribers and closers of one monitor, by the name of their shard.
+
+    `changed` is called when all of them have been replaced. The queued closes are then lost.
+    """
 
     def __init__(
         self,
         *,
         metadata: MetadataService,
         selection: Selection,
-        target: ShardsTarget,
+        changed: Callable[[], None],
         new_subscriber: Callable[..., Subscriber],
         new_closer: Callable[..., Closer],
+        new_early_closer: Callable[..., Closer],
     ) -> None:
         self._metadata = metadata
         self._selection = selection
-        self._target = target
+        self._changed = changed
         self._new_subscriber = new_subscriber
         self._new_closer = new_closer
+        self._new_early_closer = new_early_closer
+        self.ask_again = Wakeup()
+        """Makes it ask for the shards at once."""
         self.subscribers: dict[str, Subscriber] = {}
         self.closers: dict[str, Closer] = {}
+        self.early_closers: dict[str, Closer] = {}
+        """For the branches whose markers come before their registration."""
+        self._hints: dict[str, str] = {}
         self._replace((ALL,))
-
-    @property
-    def are_several(self) -> bool:
-        """Whether the monitor knows of more than one shard."""
-        return ALL not in self.subscribers
 
     def owner_of(self, request_id: str) -> str:
         """Returns the name of the subscriber for the branches of a request."""
@@ -65,7 +65,13 @@ class Shards:
         name = shard_of(request_id)
         return name if name in self.subscribers else HOME
 
-    def closer_name(self, branch: BranchOpened) -> str:
+    def hinted_by(self, branch_id: str) -> str | None:
+        """Returns the name of the early closer for a marker. None: its id may be in two shards."""
+        if ALL in self.subscribers:
+            return ALL
+        return self._hints.get(branch_id[-HINT_LENGTH:], HOME) if is_generated(branch_id) else None
+
+    def closer_name(self, branch: SubscriptionEvent) -> str:
         """Returns the name of the closer for a branch.
 
         The marker of a chosen id may be from a request in another shard. So its close names no
@@ -80,12 +86,13 @@ class Shards:
         while True:
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(one.run()) for one in self.subscribers.values()]
-                tasks += [group.create_task(one.run()) for one in self.closers.values()]
+                closers = (*self.closers.values(), *self.early_closers.values())
+                tasks += [group.create_task(one.run()) for one in closers]
                 names = await self._other_names()
                 for task in tasks:
                     task.cancel()
             self._replace(names)
-            self._target.shards_changed()
+            self._changed()
 
     async def _other_names(self) -> tuple[str, ...]:
         """Blocks until the shards are others than those that the monitor follows."""
@@ -96,7 +103,8 @@ class Shards:
             names = found if len(found) > 1 else (ALL,)
             if names != tuple(self.subscribers):
                 return names
-            await asyncio.sleep(MAP_INTERVAL_S)
+            pause_s = SINGLE_MAP_INTERVAL_S if ALL in names else MAP_INTERVAL_S
+            await self.ask_again.wait_until(asyncio.get_running_loop().time() + pause_s)
 
     def _replace(self, names: tuple[str, ...]) -> None:
         metadata, selection = self._metadata, self._selection
@@ -107,3 +115,5 @@ class Shards:
         self.closers = {
             name: self._new_closer(metadata=metadata) for name in dict.fromkeys((*names, ALL))
         }
+        self.early_closers = {name: self._new_early_closer(metadata=metadata) for name in names}
+        self._hints = {hint_of(name): name for name in names}

@@ -15,16 +15,10 @@ from typing import Protocol
 
 import structlog
 
+from rendezvous_raft.client.results import SubscriptionEvent, SubscriptionEventKind
 from rendezvous_raft.errors import PermissionDenied, RendezvousError, Unauthenticated
 from rendezvous_raft.monitor.pacing import Backoff, raise_if_cancelled
-from rendezvous_raft.monitor.ports import (
-    BranchClosed,
-    BranchOpened,
-    ListEnded,
-    MetadataService,
-    MonitorObserver,
-    Selection,
-)
+from rendezvous_raft.monitor.ports import MetadataService, MonitorObserver, Selection
 
 RESUBSCRIBE_FIRST_S = 0.050
 RESUBSCRIBE_MAX_S = 2.0
@@ -32,6 +26,7 @@ RESUBSCRIBE_MAX_S = 2.0
 DENIED_PAUSE_S = 30.0
 """Pause after the service rejected the monitor's identity. An operator has to act first."""
 
+_OPEN, _CLOSED = SubscriptionEventKind.OPEN, SubscriptionEventKind.CLOSED
 _log = structlog.get_logger(__name__)
 
 
@@ -46,15 +41,15 @@ class DeliveryTarget(Protocol):
         """A new subscription starts to deliver its list."""
         ...
 
-    def opened(self, delivery: BranchOpened, *, live: bool) -> None:
+    def opened(self, event: SubscriptionEvent, *, live: bool) -> None:
         """A branch is open. `live` is false if the branch is part of the list."""
         ...
 
-    def closed(self, delivery: BranchClosed) -> None:
+    def closed(self, event: SubscriptionEvent) -> None:
         """A branch was closed, or it expired."""
         ...
 
-    def list_ended(self, delivery: ListEnded, shard: str) -> None:
+    def list_ended(self, revision: int, shard: str) -> None:
         """The list is complete."""
         ...
 
@@ -121,17 +116,17 @@ class Subscriber:
         return self._backoff.next_pause_s()
 
     async def _follow(self) -> None:
-        self._target.list_began(self._selection.shard)
-        async with aclosing(self._metadata.subscribe(self._selection)) as deliveries:
-            async for delivery in deliveries:
-                match delivery:
-                    case BranchOpened():
-                        self._target.opened(delivery, live=self._synced_at is not None)
-                    case BranchClosed():
-                        self._target.closed(delivery)
-                    case ListEnded():
-                        self._synced_at = self._now()
-                        self._target.list_ended(delivery, self._selection.shard)
+        target, shard = self._target, self._selection.shard
+        target.list_began(shard)
+        async with aclosing(self._metadata.subscribe(self._selection)) as events:
+            async for event in events:
+                if event.kind is _OPEN:
+                    target.opened(event, live=self._synced_at is not None)
+                elif event.kind is _CLOSED:
+                    target.closed(event)
+                else:
+                    self._synced_at = self._now()
+                    target.list_ended(event.revision, shard)
 
     def _names(self) -> dict[str, str]:
         selection = self._selection

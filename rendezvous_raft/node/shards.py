@@ -29,7 +29,7 @@ from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.node.writes import Writes
-from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardMap
+from rendezvous_raft.protocol.shard_map import ANY_REQUEST, HOME, Shard, ShardMap, is_generated
 from rendezvous_raft.types import BranchId, identity_text
 
 _NO_SHARDS = ShardMap()
@@ -87,10 +87,12 @@ class Shards:
         """Refuses a close that names a request of another shard, or not that of its branch.
 
         Two shards can hold the same chosen branch id. After a hand-over, one of them is left.
+        A generated id is unique, so its close may name only the shard.
         """
         self.refuse_foreign(request_id)
         branch = self._replicator.state.state.branches.get(BranchId(branch_id))
-        if branch is not None and branch.request_id != request_id:
+        is_any = request_id.startswith(ANY_REQUEST) and is_generated(branch_id)
+        if branch is not None and branch.request_id != request_id and not is_any:
             raise BranchNotFound(
                 f"branch {branch_id} belongs to another request; nothing was changed"
             )

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from rendezvous_raft.monitor.custom import FunctionProbe
 from rendezvous_raft.monitor.monitor import Monitor
-from rendezvous_raft.monitor.ports import ListEnded, Selection
+from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 
 
@@ -110,5 +110,5 @@ async def test_the_list_of_one_shard_removes_no_branch_of_another(world):
     branch = await watched.write("s2")
     await until(lambda: watched.monitor.statistics().pending == 1)
     watched.monitor.list_began("home")
-    watched.monitor.list_ended(ListEnded(1), "home")
+    watched.monitor.list_ended(1, "home")
     await watched.replicate(branch)

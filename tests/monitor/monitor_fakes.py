@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import datetime as dt
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 
 from chaos.benches.virtual_time import advance
+from rendezvous_raft.client.arguments import CloseSpec
+from rendezvous_raft.client.results import CloseResult, SubscriptionEvent
+from rendezvous_raft.client.results import SubscriptionEventKind as Kind
 from rendezvous_raft.errors import (
     BranchNotFound,
     InvalidArgument,
@@ -15,21 +19,21 @@ from rendezvous_raft.errors import (
     SubscriptionOverflow,
 )
 from rendezvous_raft.monitor.ports import (
-    BranchClose,
-    BranchClosed,
-    BranchOpened,
-    CloseAnswer,
-    Delivery,
     EndpointReport,
-    ListEnded,
+    MonitorObserver,
     PendingBranch,
     ProbeError,
     ProbeResult,
     Selection,
 )
-from rendezvous_raft.types import BranchId, Region, RequestId, Revision, Tag
+from rendezvous_raft.types import BranchId, Region
 
 QUEUE_MAX = 64
+
+
+def event(kind, branch_id, revision=1, *, at_s=None, is_global=False):
+    at = None if at_s is None else dt.datetime.fromtimestamp(at_s, dt.UTC)
+    return SubscriptionEvent(kind, branch_id, "r1", "", b"", at, revision, is_global)
 
 
 class FakeService:
@@ -37,17 +41,17 @@ class FakeService:
 
     def __init__(self) -> None:
         self.revision = 0
-        self.open: dict[BranchId, BranchOpened] = {}
+        self.open: dict[BranchId, SubscriptionEvent] = {}
         self.closed: set[BranchId] = set()
         self.expired: set[BranchId] = set()
-        self.streams: list[asyncio.Queue[Delivery | RendezvousError]] = []
+        self.streams: list[asyncio.Queue[SubscriptionEvent | RendezvousError]] = []
         self.subscriptions = 0
-        self.calls: list[tuple[BranchClose, ...]] = []
+        self.calls: list[tuple[CloseSpec, ...]] = []
         self.call_faults: list[RendezvousError | Exception | None] = []
         """Outcomes of the next close calls. None succeeds."""
         self.lost_answers = 0
         """How many of the next close calls take effect but raise an error."""
-        self.item_fault: Callable[[BranchClose], RendezvousError | None] = lambda _: None
+        self.item_fault: Callable[[CloseSpec], RendezvousError | None] = lambda _: None
         self.list_faults: list[RendezvousError | None] = []
         """Errors of the next subscriptions, raised in the middle of their lists."""
         self.breaks_after_list = 0
@@ -61,15 +65,7 @@ class FakeService:
     ) -> BranchId:
         self.revision += 1
         branch_id = BranchId(name)
-        opened = BranchOpened(
-            branch_id=branch_id,
-            request_id=RequestId("r1"),
-            tag=Tag(""),
-            locator=b"",
-            registered_at_s=at_s,
-            is_global=is_global,
-            revision=Revision(self.revision),
-        )
+        opened = event(Kind.OPEN, branch_id, self.revision, at_s=at_s, is_global=is_global)
         self.open[branch_id] = opened
         self._publish(opened)
         return branch_id
@@ -79,7 +75,7 @@ class FakeService:
         self.revision += 1
         del self.open[branch_id]
         self.closed.add(branch_id)
-        self._publish(BranchClosed(branch_id, Revision(self.revision)))
+        self._publish(event(Kind.CLOSED, branch_id, self.revision))
 
     def break_streams(self, error: RendezvousError) -> None:
         for stream in self.streams:
@@ -88,11 +84,11 @@ class FakeService:
             stream.put_nowait(error)
         self.streams.clear()
 
-    async def subscribe(self, selection: Selection) -> AsyncGenerator[Delivery, None]:
+    async def subscribe(self, selection: Selection) -> AsyncGenerator[SubscriptionEvent, None]:
         self.subscriptions += 1
-        stream: asyncio.Queue[Delivery | RendezvousError] = asyncio.Queue(QUEUE_MAX)
+        stream: asyncio.Queue[SubscriptionEvent | RendezvousError] = asyncio.Queue(QUEUE_MAX)
         listed = list(self.open.values())
-        synced = ListEnded(Revision(self.revision))
+        synced = event(Kind.SYNCED, "", self.revision)
         self.streams.append(stream)
         fault = self.list_faults.pop(0) if self.list_faults else None
         try:
@@ -117,12 +113,12 @@ class FakeService:
 
     async def close_branches(
         self,
-        closes: Sequence[BranchClose],
+        closes: Sequence[CloseSpec],
         *,
         timeout_s: float,
         await_registration_s: float = 0.0,
         may_delay: bool = False,
-    ) -> Sequence[CloseAnswer]:
+    ) -> Sequence[CloseResult]:
         self.calls.append(tuple(closes))
         self.last_may_delay = may_delay
         self.in_flight += 1
@@ -141,27 +137,27 @@ class FakeService:
         finally:
             self.in_flight -= 1
 
-    def _close(self, close: BranchClose) -> CloseAnswer:
+    def _close(self, close: CloseSpec) -> CloseResult:
         fault = self.item_fault(close)
         if fault is not None:
-            return CloseAnswer(closed=False, already_closed=False, failure=fault)
+            return CloseResult(closed=False, already_closed=False, failure=fault)
         branch_id = close.branch_id
         if branch_id in self.expired:
-            return CloseAnswer(
+            return CloseResult(
                 closed=False, already_closed=False, failure=RequestExpired("it expired")
             )
         if branch_id in self.closed:
-            return CloseAnswer(closed=False, already_closed=True)
+            return CloseResult(closed=False, already_closed=True, failure=None)
         opened = self.open.get(branch_id)
         if opened is None:
-            return CloseAnswer(closed=False, already_closed=False, failure=BranchNotFound("none"))
+            return CloseResult(closed=False, already_closed=False, failure=BranchNotFound("none"))
         if opened.is_global != (close.region == ""):
             fault = InvalidArgument.for_field("close.region", "not of this branch")
-            return CloseAnswer(closed=False, already_closed=False, failure=fault)
+            return CloseResult(closed=False, already_closed=False, failure=fault)
         self.settle(branch_id)
-        return CloseAnswer(closed=True, already_closed=False)
+        return CloseResult(closed=True, already_closed=False, failure=None)
 
-    def _publish(self, delivery: Delivery) -> None:
+    def _publish(self, delivery: SubscriptionEvent) -> None:
         for stream in list(self.streams):
             if stream.full():
                 self.streams.remove(stream)
@@ -236,7 +232,7 @@ class FakeProbe:
         self.closed += 1
 
 
-class CountingObserver:
+class CountingObserver(MonitorObserver):
     """Records every event."""
 
     def __init__(self) -> None:
@@ -260,8 +256,8 @@ class CountingObserver:
     def batch_sent(self, size: int) -> None:
         self.batches.append(size)
 
-    def close_answered(self, result: str) -> None:
-        self.answers[result] += 1
+    def closes_answered(self, result: str, count: int) -> None:
+        self.answers[result] += count
 
     def close_acknowledged(self, lag_s: float) -> None:
         self.close_lags.append(lag_s)

@@ -9,9 +9,9 @@ from monitor_bench import Bench, scenario
 
 from chaos.benches.virtual_time import BlockedForEver, advance, now_s, run_virtual, turns
 from rendezvous_raft import errors
+from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.monitor import monitor as monitor_module
 from rendezvous_raft.monitor.monitor import FLUSH_S
-from rendezvous_raft.monitor.ports import BranchClose
 from rendezvous_raft.types import BranchId, Region
 
 
@@ -25,7 +25,7 @@ def test_a_visible_branch_is_closed() -> None:
         await advance(0.05)
         assert bench.service.closed == {branch_id}
         assert bench.monitor.statistics().pending == 0
-        assert bench.service.calls == [(BranchClose(branch_id, Region("eu")),)]
+        assert bench.service.calls == [(CloseSpec(branch_id, Region("eu")),)]
         assert bench.observer.answers == {"closed": 1}
         assert len(bench.observer.lags) == len(bench.observer.close_lags) == 1
         assert 0.2 <= bench.observer.lags[0] <= 0.25
@@ -51,7 +51,7 @@ def test_a_global_branch_is_closed_with_an_empty_region() -> None:
         branch_id = bench.service.register("g", is_global=True)
         bench.probe.visible.add(branch_id)
         await advance(1.0)
-        assert bench.service.calls == [(BranchClose(branch_id, Region("")),)]
+        assert bench.service.calls == [(CloseSpec(branch_id, Region("")),)]
         assert bench.service.closed == {branch_id}
 
     scenario(story)

@@ -12,6 +12,7 @@ from monitor_fakes import CountingObserver, FakeService
 
 from chaos.benches.virtual_time import advance, now_s, run_virtual
 from rendezvous_raft import errors
+from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.monitor.closer import (
     BATCH_MAX,
     BATCHES_IN_FLIGHT_MAX,
@@ -20,7 +21,6 @@ from rendezvous_raft.monitor.closer import (
     CloseVerdict,
     verdict_of,
 )
-from rendezvous_raft.monitor.ports import BranchClose
 from rendezvous_raft.types import BranchId, Region
 
 EU = Region("eu")
@@ -47,9 +47,9 @@ class Bench:
             branch_id = self.service.register(name)
             self.closer.close_soon(branch_id, is_global=False)
 
-    def _settled(self, branch_id: BranchId, verdict: CloseVerdict) -> None:
-        assert branch_id not in self.settled, "settled twice"
-        self.settled[branch_id] = verdict
+    def _settled(self, branch_ids: list[BranchId], verdict: CloseVerdict) -> None:
+        assert self.settled.keys().isdisjoint(branch_ids), "settled twice"
+        self.settled |= dict.fromkeys(branch_ids, verdict)
 
 
 @asynccontextmanager
@@ -143,7 +143,7 @@ def test_answers_after_which_the_same_close_is_sent_again(
         bench.close("b1")
         assert await bench.closer.flush(timeout_s=60.0)
         assert bench.settled == {BranchId("b1"): CloseVerdict.CLOSED}
-        assert set(bench.service.calls) == {(BranchClose(BranchId("b1"), EU),)}
+        assert set(bench.service.calls) == {(CloseSpec(BranchId("b1"), EU),)}
         retries = bench.observer.answers["retry"]
         assert retries == 6 if whole_call else 5 < retries < 100, "with back-off, not in a spin"
         assert not bench.closer.denied
@@ -190,7 +190,7 @@ def test_a_global_branch_is_closed_with_an_empty_region() -> None:
         bench.closer.close_soon(branch_id, is_global=True)
         assert await bench.closer.flush(timeout_s=1.0)
         assert bench.settled == {branch_id: CloseVerdict.CLOSED}
-        assert bench.service.calls == [(BranchClose(branch_id, Region("")),)]
+        assert bench.service.calls == [(CloseSpec(branch_id, Region("")),)]
 
     scenario(story)
 
@@ -211,7 +211,7 @@ def test_one_close_at_fault_does_not_take_its_batch_with_it() -> None:
         poison = BranchId("b37")
         real = bench.service.close_branches
 
-        async def refuse(closes: list[BranchClose], **options: float) -> object:
+        async def refuse(closes: list[CloseSpec], **options: float) -> object:
             if any(close.branch_id == poison for close in closes):
                 raise errors.InvalidArgument.for_field("closes", "one is malformed")
             return await real(closes, **options)
@@ -320,7 +320,7 @@ def test_a_branch_on_its_way_is_not_taken_twice() -> None:
         bench.closer.close_soon(BranchId("b1"), is_global=False)
         assert len(bench.closer) == 1
         assert await bench.closer.flush(timeout_s=1.0)
-        assert bench.service.calls == [(BranchClose(BranchId("b1"), EU),)]
+        assert bench.service.calls == [(CloseSpec(BranchId("b1"), EU),)]
 
     scenario(story)
 
@@ -330,7 +330,7 @@ def test_answers_of_the_wrong_number_settle_nothing() -> None:
         real = bench.service.close_branches
         wrong = [True]
 
-        async def answer(closes: list[BranchClose], **options: float) -> object:
+        async def answer(closes: list[CloseSpec], **options: float) -> object:
             answers = await real(closes, **options)
             return answers[:-1] if wrong and wrong.pop() else answers
 

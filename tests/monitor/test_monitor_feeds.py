@@ -11,12 +11,13 @@ from monitor_bench import SELECTION, Bench, scenario
 from monitor_fakes import FakeProbe
 
 from chaos.benches.virtual_time import advance
+from rendezvous_raft.client.arguments import CloseSpec
 from rendezvous_raft.errors import BranchNotFound
 from rendezvous_raft.monitor import feeds as feeds_module
 from rendezvous_raft.monitor.feeds import LATE_S, LIVE_AFTER_S, SILENT_S, TRUSTED_AFTER
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor
-from rendezvous_raft.monitor.ports import BranchClose, ProbeError, Selection
+from rendezvous_raft.monitor.ports import ProbeError, Selection
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.types import BranchId, Service, Tag
 
@@ -121,7 +122,7 @@ def test_data_that_is_faster_than_its_registration_is_closed_at_once() -> None:
         assert not bench.service.calls
         probe.report([BranchId("b1")], ["fake:2"])
         await advance(0.001)
-        assert bench.service.calls == [(BranchClose(BranchId("b1"), SELECTION.region),)]
+        assert bench.service.calls == [(CloseSpec(BranchId("b1"), SELECTION.region),)]
 
     feeding(story)
 
@@ -151,12 +152,12 @@ def test_a_group_closes_unknown_branches_if_its_own_were_registered_late() -> No
         bench.service.calls.clear()
         probe.report([BranchId("other 2")])
         await advance(0.001)
-        assert bench.service.calls == [(BranchClose(BranchId("other 2"), SELECTION.region),)]
+        assert bench.service.calls == [(CloseSpec(BranchId("other 2"), SELECTION.region),)]
         bench.register("slow")
         await advance(0.001)
         probe.report([BranchId("slow"), BranchId("other 3")])
         await advance(0.001)
-        assert BranchClose(BranchId("other 3"), SELECTION.region) not in bench.service.calls[-1]
+        assert CloseSpec(BranchId("other 3"), SELECTION.region) not in bench.service.calls[-1]
 
     feeding(story, replace(SELECTION, group="g"))
 

@@ -9,12 +9,13 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from monitor_fakes import Kind, event
 
 from rendezvous_raft.monitor.monitor import PendingSet
 from rendezvous_raft.monitor.pacing import Backoff, TokenRate
-from rendezvous_raft.monitor.ports import BranchOpened, PendingBranch, ProbeError
+from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
 from rendezvous_raft.monitor.probes.intersection import EndpointAnswer, intersect
-from rendezvous_raft.types import BranchId, RequestId, Revision, Tag
+from rendezvous_raft.types import BranchId
 
 A, B, C = BranchId("a"), BranchId("b"), BranchId("c")
 
@@ -40,16 +41,8 @@ def test_a_rate_allows_its_burst_and_then_what_time_brings() -> None:
     assert rate.available(1_000.0) == 5
 
 
-def opened(branch_id: BranchId) -> BranchOpened:
-    return BranchOpened(
-        branch_id=branch_id,
-        request_id=RequestId("r"),
-        tag=Tag(""),
-        locator=b"",
-        registered_at_s=None,
-        is_global=False,
-        revision=Revision(1),
-    )
+def opened(branch_id):
+    return event(Kind.OPEN, branch_id)
 
 
 def test_a_list_makes_the_pending_set_exactly_what_was_listed() -> None:
@@ -62,9 +55,9 @@ def test_a_list_makes_the_pending_set_exactly_what_was_listed() -> None:
     pending.begin_list()
     assert not pending.add(opened(B), since=5.0)
     assert pending.add(opened(C), since=5.0)
-    pending.discard(C)
+    del pending[C]
     assert pending.end_list() == [A]
-    assert [known.opened.branch_id for known in pending] == [B]
+    assert list(pending) == [B]
     assert pending.end_list() == []
 
 

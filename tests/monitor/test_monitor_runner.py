@@ -33,11 +33,6 @@ from rendezvous_raft.errors import BranchNotFound, Disconnected, InvalidArgument
 from rendezvous_raft.lab.stores.embedded import EmbeddedStore, ReplicationLag
 from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.monitor.ports import (
-    BranchClose,
-    BranchClosed,
-    BranchOpened,
-    CloseAnswer,
-    ListEnded,
     Probe,
     ProbeError,
     ProbeMisconfigured,
@@ -145,35 +140,16 @@ async def test_the_sdk_is_adapted_to_the_port() -> None:
     sdk = FakeSdk(["b1"])
     metadata = SdkMetadataService(sdk)
     stream = metadata.subscribe(SELECTION)
-    opened = await anext(stream)
-    assert isinstance(opened, BranchOpened)
-    assert (opened.branch_id, opened.locator) == ("b1", b"here")
-    assert opened.registered_at_s == REGISTERED_AT.timestamp()
-    assert await anext(stream) == ListEnded(7)
+    assert await anext(stream) == event(SubscriptionEventKind.OPEN, "b1")
+    assert (await anext(stream)).kind is SubscriptionEventKind.SYNCED
     await stream.aclose()
     assert sdk.streams_open == 0, "the stream ends when its reader closes it"
     assert sdk.subscribed == [("post-storage", "eu", ("t",), "g")]
-    closes = [BranchClose(BranchId("b1"), Region("eu")), BranchClose(BranchId("b2"), Region(""))]
+    closes = [CloseSpec(BranchId("b1"), Region("eu")), CloseSpec(BranchId("b2"), Region(""))]
     answers = await metadata.close_branches(closes, timeout_s=1.0)
     assert sdk.closes == [CloseSpec("b1", "eu"), CloseSpec("b2", "")]
-    assert answers[0] == CloseAnswer(closed=True, already_closed=False)
+    assert answers[0] == CloseResult(closed=True, already_closed=False, failure=None)
     assert isinstance(answers[1].failure, BranchNotFound)
-
-
-async def test_closed_events_and_faults_pass_the_adapter() -> None:
-    sdk = FakeSdk()
-    sdk.fault = Disconnected("gone")
-    stream = SdkMetadataService(sdk).subscribe(SELECTION)
-    assert await anext(stream) == ListEnded(7)
-    with pytest.raises(Disconnected):
-        await anext(stream)
-
-    class Closing(FakeSdk):
-        async def subscribe(self, *_: object, **__: object) -> AsyncGenerator[SubscriptionEvent]:
-            yield event(SubscriptionEventKind.CLOSED, "b9", 4)
-
-    deliveries = [delivery async for delivery in SdkMetadataService(Closing()).subscribe(SELECTION)]
-    assert deliveries == [BranchClosed(BranchId("b9"), 4)]
 
 
 @pytest.mark.parametrize("is_async", [True, False])

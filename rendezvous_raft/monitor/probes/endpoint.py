@@ -134,7 +134,9 @@ class Endpoint(Generic[ServerT]):
         servers = await self.servers()
         if source not in servers:
             raise ProbeError(f"{self.name} leads to another server now")
-        others = [server for server in servers if server is not source and reported]
+        if len(servers) == 1 or not reported:
+            return list(reported)
+        others = [server for server in servers if server is not source]
         found = await _find_on_all(others, list(reported))
         return [branch_id for branch_id in reported if branch_id in found]
 
@@ -239,6 +241,15 @@ class Endpoint(Generic[ServerT]):
         if servers != self._servers and (self._servers or len(servers) > 1):
             _log.info("endpoint_addresses", endpoint=self.name, addresses=counted)
         self._servers = servers
+
+
+async def ask_all(
+    endpoints: Sequence[Endpoint[ServerT]], branch_ids: list[str]
+) -> list[EndpointAnswer]:
+    """Asks endpoints concurrently."""
+    if len(endpoints) == 1:  # the usual case needs no task
+        return [await endpoints[0].ask(branch_ids)]
+    return await asyncio.gather(*(endpoint.ask(branch_ids) for endpoint in endpoints))
 
 
 async def finish_all(calls: Iterable[Awaitable[_T]]) -> list[_T]:

@@ -26,7 +26,7 @@ from rendezvous_raft.monitor.ports import (
     ProbeMisconfigured,
     ProbeResult,
 )
-from rendezvous_raft.monitor.probes.endpoint import Endpoint, finish_all
+from rendezvous_raft.monitor.probes.endpoint import Endpoint, ask_all, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
@@ -44,7 +44,7 @@ ANSWER_TIMEOUT_S = 2.0
 SCAN_BATCH = 1_000
 FEED_BATCH_MAX = 500
 FEED_BLOCK_MS = 1_000
-"""How long one XREAD waits for new entries. Shorter than `ANSWER_TIMEOUT_S`."""
+"""How long one XREAD waits for new entries."""
 FEED_PAUSE_S = 0.004
 FEED_PAUSE_PER_ENTRY_S = 0.0005
 FEED_PAUSE_MAX_S = 0.020
@@ -115,8 +115,7 @@ class RedisProbe:
     async def find_many(self, pending: Sequence[PendingBranch]) -> ProbeResult:
         """Sends one MGET to every endpoint, concurrently."""
         branch_ids = [str(branch.branch_id) for branch in pending]
-        answers = await asyncio.gather(*(endpoint.ask(branch_ids) for endpoint in self._endpoints))
-        return intersect(pending, answers)
+        return intersect(pending, await ask_all(self._endpoints, branch_ids))
 
     async def follow(
         self, endpoint: str, service: Service
@@ -128,18 +127,26 @@ class RedisProbe:
         place = next(one for one in self._endpoints if one.name == endpoint)
         source = (await place.servers())[0]
         stream = stream_key(service, self._prefix)
-        last_id, block_ms = b"0-0", None
-        while True:
-            try:
-                answer = await source.client.xread({stream: last_id}, FEED_BATCH_MAX, block_ms)
-            except (RedisError, OSError, TimeoutError) as error:
-                raise _fault(f"{endpoint}: XREAD {stream}", error) from error
-            entries = _entries(answer)
-            found = (fields.get(b"branch") for _, fields in entries)
-            yield await place.confirm(source, [BranchId(one.decode()) for one in found if one])
-            last_id, block_ms = entries[-1][0] if entries else last_id, FEED_BLOCK_MS
-            if pause_s := feed_pause_s(len(entries)):
-                await asyncio.sleep(pause_s)
+        # The layers of a client above its connection would triple the cost of an answer.
+        connection = source.client.connection_pool.make_connection()
+        connection.socket_timeout = None  # the monitor notices a silent feed
+        now = asyncio.get_running_loop().time
+        last_id, options = b"0-0", ["COUNT", FEED_BATCH_MAX]
+        try:
+            while True:
+                asked_at = now()
+                await connection.send_command("XREAD", *options, "STREAMS", stream, last_id)
+                entries = _entries(await connection.read_response())
+                pause_s = feed_pause_s(len(entries), waited_s=now() - asked_at)
+                yield await place.confirm(source, _branches(entries))
+                options[2:] = "BLOCK", FEED_BLOCK_MS
+                last_id = entries[-1][0] if entries else last_id
+                if pause_s:
+                    await asyncio.sleep(pause_s)
+        except (RedisError, OSError, TimeoutError) as error:
+            raise _fault(f"{endpoint}: XREAD {stream}", error) from error
+        finally:
+            await connection.disconnect(nowait=True)
 
     async def list_markers(self) -> AsyncGenerator[Sequence[Marker], None]:
         """Scans the keys of the first endpoint. Needs the permission to run SCAN."""
@@ -188,14 +195,15 @@ class RedisProbe:
         return warning
 
 
-def feed_pause_s(entries: int) -> float:
+def feed_pause_s(entries: int, *, waited_s: float) -> float:
     """Returns the pause after an answer of XREAD with so many entries.
 
     An answer and the call that closes its branches cost as much as ten branches. After a single
     entry, the pause ends when the monitor may send the next closes anyway. Many entries mean many
-    writes, so it grows, and they share the cost. A backlog is read without a pause.
+    writes, so it grows, and they share the cost. A backlog is read without a pause, and so
+    are rare writes: each has its own answer anyway.
     """
-    if not 0 < entries < FEED_BATCH_MAX:
+    if not 0 < entries < FEED_BATCH_MAX or (entries == 1 and waited_s > FEED_PAUSE_S):
         return 0.0
     return min(FEED_PAUSE_S + FEED_PAUSE_PER_ENTRY_S * entries, FEED_PAUSE_MAX_S)
 
@@ -216,12 +224,20 @@ def _marker(branch_id: Any, value: Any) -> Marker:
     return Marker(BranchId(branch_id.decode(errors="replace")), written_at_s)
 
 
-def _entries(answer: Any) -> list[tuple[bytes, dict[bytes, bytes]]]:
-    """Returns the entries of one stream. Their nesting depends on the protocol and the driver."""
+def _entries(answer: Any) -> list[tuple[bytes, list[bytes]]]:
+    """Returns the ids and the flat fields of the entries of one stream, from RESP 2 or 3."""
     if not answer:
         return []
-    found = next(iter(answer.values())) if isinstance(answer, dict) else answer[0][1]
-    return found[0] if found and isinstance(found[0], list) else found
+    return list(next(iter(answer.values())) if isinstance(answer, dict) else answer[0][1])
+
+
+def _branches(entries: list[tuple[bytes, list[bytes]]]) -> list[BranchId]:
+    return [
+        BranchId(fields[at + 1].decode())
+        for _, fields in entries
+        for at in range(0, len(fields), 2)
+        if fields[at] == b"branch" and fields[at + 1]
+    ]
 
 
 def _endpoint(url: str, prefix: str) -> Endpoint[_Server]:

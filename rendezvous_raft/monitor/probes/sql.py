@@ -28,7 +28,7 @@ from rendezvous_raft.monitor.ports import (
     ProbeMisconfigured,
     ProbeResult,
 )
-from rendezvous_raft.monitor.probes.endpoint import Endpoint, finish_all
+from rendezvous_raft.monitor.probes.endpoint import Endpoint, ask_all, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MARKER_TABLE
@@ -215,8 +215,7 @@ class SqlProbe:
     async def find_many(self, pending: Sequence[PendingBranch]) -> ProbeResult:
         """Sends one query to every server, concurrently."""
         branch_ids = [str(branch.branch_id) for branch in pending]
-        answers = await asyncio.gather(*(endpoint.ask(branch_ids) for endpoint in self._endpoints))
-        return intersect(pending, answers)
+        return intersect(pending, await ask_all(self._endpoints, branch_ids))
 
     async def follow(
         self, endpoint: str, service: Service
