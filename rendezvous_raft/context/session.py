@@ -38,6 +38,8 @@ _NO_BRANCHES: frozenset[str] = frozenset()
 
 hurry_hooks: list[Callable[[], None]] = []
 """Call these before you wait for registrations in the background, which may be delayed."""
+onlookers: set[object] = set()
+"""Whatever wants a cluster to know every write, such as a test. It turns `Session.defer` off."""
 
 
 @dataclass(slots=True)
@@ -60,6 +62,7 @@ class _Progress:
         "begun",
         "changes",
         "cluster_identity",
+        "deferred",
         "earlier",
         "exports",
         "has_ended",
@@ -95,6 +98,8 @@ class _Progress:
         """Whether the request begins here, so that the context names all of its writes."""
         self.is_private = False
         """Whether nobody else can know the id of the request."""
+        self.deferred: dict[str, Callable[[], None]] | None = None
+        """What registers each marker, as long as nobody can ask a cluster. See `Session.defer`."""
         self.has_writes = self.has_ended = False
         self.begun: dict[str, None] | None = {}
         """All branches that this process has begun, in order. None: the request knows of more."""
@@ -166,6 +171,7 @@ class Session:
         """Returns the session of a new request whose id others can only learn from its context."""
         session = cls.blank(request_id, None, is_new=True)
         session._progress.is_private = True  # noqa: SLF001 - the same class
+        session._progress.deferred = None if onlookers else {}  # noqa: SLF001
         return session
 
     @property
@@ -183,6 +189,35 @@ class Session:
     def note_shared(self) -> None:
         """Notes that others may write for the request, although its context has not left."""
         self._progress.is_private = False
+        self.register_deferred()
+
+    def defer(self, branch_id: str, register: Callable[[], None]) -> bool:
+        """Puts the registration of a marker off until somebody may ask a cluster for the request.
+
+        That is when its context is taken, or when this process names the request to a node. A
+        marker that the request drops before that is never registered.
+
+        Returns:
+            False if somebody may ask already. The caller must then register the marker itself.
+        """
+        progress = self._progress
+        with progress.lock:
+            if progress.deferred is None:
+                return False
+            progress.deferred[branch_id] = register
+            progress.own.pop(branch_id, None)
+            return True
+
+    def register_deferred(self) -> None:
+        """Starts the registrations that `defer` has put off, and defers no others. Never blocks."""
+        progress = self._progress
+        if progress.deferred is None:
+            return
+        with progress.lock:
+            deferred, progress.deferred = progress.deferred or {}, None
+            progress.own.update(dict.fromkeys(deferred))
+        for register in deferred.values():
+            register()
 
     def begun_here(self, first: int = 0) -> list[str] | None:
         """Returns the branches that this process has begun, from a position on.
@@ -203,10 +238,17 @@ class Session:
 
     @property
     def context(self) -> RendezvousContext:
-        """The context as it is now, as an immutable value."""
+        """The context as it is now, as an immutable value. Its holder may ask a cluster."""
+        progress = self._progress
+        progress.is_private = False
+        if progress.deferred is not None:
+            self.register_deferred()
+        return self.context_for_cookie()
+
+    def context_for_cookie(self) -> RendezvousContext:
+        """Returns the context for a holder that only looks for its markers, and never writes."""
         progress = self._progress
         with progress.lock:
-            progress.is_private = False
             progress.exports += 1
             progress.unsent.clear()
             context = RendezvousContext(
@@ -309,6 +351,8 @@ class Session:
         with progress.lock:
             for branch_id in branch_ids:
                 progress.unsent.discard(branch_id)
+                if progress.deferred:
+                    progress.deferred.pop(branch_id, None)
                 if progress.markers.pop(branch_id, None) is not None and not keeps_branches:
                     progress.registrations.pop(branch_id, None)
                     if progress.own.pop(branch_id, False) is None:
@@ -375,7 +419,11 @@ class Session:
 
     @property
     def unacknowledged(self) -> tuple[str, ...]:
-        """Branches whose registration is not confirmed, oldest first."""
+        """Branches whose registration is not confirmed, oldest first.
+
+        The caller is about to name them to a node, so deferred registrations begin.
+        """
+        self.register_deferred()
         with self._progress.lock:
             return tuple(self._progress.registrations)
 
@@ -386,7 +434,11 @@ class Session:
 
     @property
     def is_registering(self) -> bool:
-        """Whether a registration that this process has begun is not confirmed."""
+        """Whether a registration that this process has begun is not confirmed.
+
+        The caller is about to wait for that, so deferred registrations begin.
+        """
+        self.register_deferred()
         return bool(self._progress.own)
 
     @property
@@ -424,6 +476,8 @@ class Session:
             LimitExceeded: The request has too many unacknowledged branches. Nothing was changed.
         """
         branch_ids, progress = tuple(branch_ids), self._progress
+        if progress.deferred is not None:
+            self.register_deferred()
         with progress.lock:
             registrations, begun = progress.registrations, progress.begun
             if progress.markers or progress.unneeded:  # `name_marker` has noted them
@@ -452,8 +506,9 @@ class Session:
 
     def begin_write(self, branch_id: str) -> None:
         """Does the same for a write that must not fail. Past the limit, it notes `UNCONFIRMED`."""
-        if self._progress.has_ended:
-            _report_late_write(self.request_id)
+        if self._progress.has_ended and branch_id not in self._progress.markers:
+            _report_late_write(self.request_id)  # `name_marker` reports the others
+        self.register_deferred()  # not under the lock
         with self._progress.lock:
             try:
                 self.begin([branch_id])

@@ -75,6 +75,7 @@ class Arrivals:
         """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""
         for held in self.holds:
             if any(held.matches(re.sub("/+", "/", f"/{path}")) for path in paths):
+                session.register_deferred()  # The hold will ask for each write.
                 return Hold(session, held.timeout_s, is_response=True)
         return None
 

@@ -83,7 +83,7 @@ _NOT_COVERED = (
     "[[%s]] does not cover %s, so its writes are not tracked and its reads do not wait. With"
     " SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
 )
-SWITCHES = ("standalone", "strict_names")
+SWITCHES = ("register_all", "standalone", "strict_names")
 """The settings before the first table. Each is the default of its variable."""
 
 _log = logging.getLogger(__name__)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.context.session import onlookers
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.tracking.closes import Closes
 
@@ -12,6 +13,7 @@ if TYPE_CHECKING:  # they load gRPC
     from rendezvous_raft.client import AsyncClient, Client
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
+REGISTER_ALL_VARIABLE = "RENDEZVOUS_REGISTER_ALL"
 NEEDS_CLUSTER = (
     "needs a cluster, because {}. Remove it, or set standalone = false and see deploy/README.md"
 )
@@ -28,6 +30,8 @@ def is_standalone() -> bool:
 def use_clients(client: Client, async_client: AsyncClient) -> None:
     """Shares the clients of an instrumentor. Those of the latest one count."""
     _closes.update({False: Closes(client), True: Closes(async_client)})
+    if inputs.is_switched_on(REGISTER_ALL_VARIABLE, os.environ):
+        onlookers.add(REGISTER_ALL_VARIABLE)
 
 
 def closes(*, is_async: bool) -> Closes:

@@ -315,8 +315,9 @@ class IncomingCall:
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
             return self.response_headers()
-        is_finished = session.is_private  # first, because taking the context ends that
-        context = _fitting(session, session.context)
+        is_finished, context = session.is_private, session.context_for_cookie()
+        if not context.fits:
+            context = _fitting(session, session.context)
         cookie = self._cookie.extend(
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )

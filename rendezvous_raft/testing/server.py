@@ -15,6 +15,7 @@ from typing import Self
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import AsyncClient, Client, Seconds, background
+from rendezvous_raft.context.session import onlookers
 from rendezvous_raft.core.commands import Close
 from rendezvous_raft.core.model import Branch
 from rendezvous_raft.errors import InternalError, RendezvousError
@@ -92,6 +93,7 @@ class TestServer:
         self._node = InProcessNode(on_call=self._on_call, on_idle=self._on_idle)
         self.clock: ServerClock = self._node.clock
         """The clock of the server. Tests can advance it instead of sleeping."""
+        onlookers.add(self)  # A test may ask for any write, also for that of a plain web request.
 
     @property
     def address(self) -> str:
@@ -223,6 +225,7 @@ class TestServer:
             AssertionError: An action of `when_blocked` or an error of `fail_next` was not used.
             BaseException: What an action of `when_blocked` has raised.
         """
+        onlookers.discard(self)
         background.finish()
         self._stop()
         actions, self._actions = self._actions, deque()

@@ -1,6 +1,7 @@
 """Follows a write from its first statement to its end, and remembers where it was committed.
 
-The context names the marker from the first statement on. With a cluster, the write is a branch too.
+The context names the marker from the first statement on. With a cluster, the write is a branch too,
+which is registered as soon as somebody may ask the cluster for it (`Session.defer`).
 
 | the write ends with | its marker | its branch |
 |---|---|---|
@@ -18,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
@@ -133,7 +134,7 @@ class Write:
         self._replaces: list[tuple[Session, str, Rule]] = []
         self._exports = session.exports
         self._is_confirmed = False
-        self._has_ended = False
+        self._has_ended = self._is_withdrawn = False
 
     def add(self, rules: Iterable[Rule]) -> None:
         """Begins a branch for each rule that has none yet."""
@@ -147,8 +148,13 @@ class Write:
             self.markers.append((rule, branch_id))
             ledger.begin(self, branch_id)
             self.session.name_marker(branch_id, self._origin, is_registered=bool(self._client))
-            if self._client is not None:
-                self._register(self._client, rule, branch_id)
+            if self._client is None:
+                continue
+            register = partial(self._register, self._client, rule, branch_id)
+            # Only explicit waits use a tag, and readers that may not look need the monitors.
+            is_asked_for = is_confirming() or rule.tag or not rule.trust_connection
+            if is_asked_for or not self.session.defer(branch_id, register):
+                register(is_urgent=is_confirming())
 
     @property
     def replaces(self) -> list[tuple[Any, str]]:
@@ -181,8 +187,8 @@ class Write:
             self._is_confirmed = False
             self.session.drop_markers(branch_id for _, branch_id in self.markers)
             self.is_awaited = bool(self.markers) and self.session.exports != self._exports
-            for branch in self._branches:
-                branch.withdraw(with_notice=True)
+            self._is_withdrawn = True
+            self._withdraw()
 
     def in_doubt(self) -> None:
         """Notes that the server may have the data and the markers."""
@@ -237,12 +243,21 @@ class Write:
     def _identity(self) -> str:
         return self.server if self.witness is None else self.witness.identity
 
-    def _register(self, client: Client | AsyncClient, rule: Rule, branch_id: str) -> None:
+    def _register(
+        self, client: Client | AsyncClient, rule: Rule, branch_id: str, *, is_urgent: bool = False
+    ) -> None:
         spec = BranchSpec(rule.service, rule.regions, branch_id, rule.tag, locator=self._locator)
-        self._is_confirmed |= is_confirming()
+        self._is_confirmed |= is_urgent
         self._branches.append(
-            _registrar().Registration(client, self.session, spec, is_urgent=is_confirming())
+            _registrar().Registration(client, self.session, spec, is_urgent=is_urgent)
         )
+        if self._is_withdrawn:  # by another thread, while this one began a deferred registration
+            self._withdraw()
+
+    def _withdraw(self) -> None:
+        with ignore(IndexError):  # Each branch goes to one thread.
+            while True:
+                self._branches.pop(0).withdraw(with_notice=True)
 
     def _is_here(self, branch_id: str, origin: str) -> bool:
         """Returns whether the server has a write already, so that this one follows it."""

@@ -1,0 +1,161 @@
+"""A write is registered only when somebody may ask the cluster for it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from visibility_deployment import RULES, Deployment
+
+from chaos.benches.virtual_time import run_virtual
+from rendezvous_raft.context import current_context, late, session
+from rendezvous_raft.instrument import cluster, hold_async, holds
+from rendezvous_raft.tracking import closes
+
+SHOP = replace(RULES["shop"], timeout=60)
+
+
+@pytest.fixture
+def story(monkeypatch):
+    """Runs a coroutine function with a deployment, and the first page of a browser."""
+
+    async def tell(function):
+        world = Deployment(monkeypatch)
+        (process,) = await world.start(["cluster"])
+        try:
+            await function(world, world.visit(process))
+        finally:
+            await world.stop()
+
+    onlookers = set()  # Other tests may have left a server running.
+    for module in (session, cluster):
+        monkeypatch.setattr(module, "onlookers", onlookers)
+    return lambda function: run_virtual(tell(function))
+
+
+async def write(world, work, how="commit"):
+    transaction = await world.begin(work, world.shards[0])
+    world.end(transaction, how)
+    return transaction.branch_id
+
+
+async def registered(world):
+    await world.register()
+    return list(world.state.branches)
+
+
+def test_a_form_and_the_page_after_it_cost_the_cluster_nothing(story):
+    async def browse(world, form):
+        shard = world.shards[0]
+        await write(world, form)
+        page = world.visit(form.process, world.cookie_of(form))
+        world.is_down = True  # a call would be counted
+        world.replicate_soon(shard)
+        assert await world.query(page, shard.replica, SHOP) == (shard.replica, "read")
+        assert len(shard.replica.data) == 1
+        world.is_down = False
+        assert await registered(world) == []
+
+    story(browse)
+
+
+def take_context(world, work):
+    with world.within(work):
+        current_context()
+
+
+@pytest.mark.parametrize(
+    "share",
+    [
+        Deployment.send,
+        take_context,
+        lambda _, work: work.session.note_shared(),
+        lambda _, work: work.session.unacknowledged,
+        lambda _, work: work.session.is_registering,
+        lambda _, work: work.session.begin(["by-hand"]),
+    ],
+)
+def test_only_writes_that_the_request_still_names_are_registered_when_it_is_shared(story, share):
+    async def serve(world, work):
+        await write(world, work)
+        await write(world, work, "roll back")
+        latest = await write(world, work)
+        assert await registered(world) == []
+        share(world, work)
+        assert await registered(world) == [latest]
+        later = await write(world, work)
+        assert await registered(world) == [latest, later]
+
+    story(serve)
+
+
+def test_a_rollback_closes_a_branch_that_was_registered_during_its_transaction(story):
+    async def serve(world, work):
+        transaction = await world.begin(work, world.shards[0])
+        headers = world.send(work)
+        world.end(transaction, "roll back")
+        assert transaction.branch_id in await registered(world)
+        consumer = world.receive(work.process, headers)
+        assert await world.wait(consumer.session) == "granted"
+
+    story(serve)
+
+
+def test_a_reader_that_cannot_look_gets_evidence_for_the_cookie_from_a_monitor(story):
+    async def browse(world, form):
+        shard, blind = world.shards[0], replace(SHOP, trust_connection=False)
+        await write(world, form)
+        page = world.visit(form.process, world.cookie_of(form))
+        page.session.earlier.patience_s = 5
+        assert (await world.query(page, shard.replica, blind))[1] == "counted"
+        shard.replicate()
+        page = world.visit(form.process, world.cookie_of(form))
+        page.session.earlier.patience_s = 60
+        assert (await world.query(page, shard.replica, blind))[1] == "read"
+
+    story(browse)
+
+
+def test_a_hold_covers_the_write_of_the_page_before_it(story, monkeypatch):
+    async def browse(world, form):
+        for module in (closes, holds):
+            monkeypatch.setattr(module, "time", world)
+        cluster.use_clients(form.process.client, form.process.client)
+        await write(world, form)
+        for is_visible in (False, True):
+            with world.within(world.visit(form.process, world.cookie_of(form))):
+                assert await hold_async(60 if is_visible else 2) is is_visible
+            world.shards[0].replicate()
+
+    monkeypatch.setattr(cluster, "_closes", {})
+    story(browse)
+
+
+@pytest.mark.parametrize("fields", [{"tag": "orders"}, {"trust_connection": False}])
+def test_a_rule_that_relies_on_the_cluster_registers_at_once(story, monkeypatch, fields):
+    async def serve(world, work):
+        assert [await write(world, work)] == await registered(world)
+
+    monkeypatch.setitem(RULES, "shop", replace(SHOP, **fields))
+    story(serve)
+
+
+def test_register_all_registers_the_writes_of_a_page(story, monkeypatch):
+    async def serve(world, first):
+        cluster.use_clients(first.process.client, first.process.client)
+        assert [await write(world, world.visit(first.process))] == await registered(world)
+
+    monkeypatch.setenv("RENDEZVOUS_REGISTER_ALL", "true")
+    monkeypatch.setattr(cluster, "_closes", {})
+    story(serve)
+
+
+def test_a_context_that_is_taken_after_the_response_reports_no_late_write(story, caplog):
+    async def serve(world, work):
+        branch_id = await write(world, work)
+        work.session.end()
+        world.send(work)
+        assert await registered(world) == [branch_id]
+
+    story(serve)
+    assert [one for one in caplog.records if one.name == late.__name__] == []
