@@ -40,6 +40,7 @@ from rendezvous_raft.instrument.redis_commands import (
     effects_of,
     hide_markers,
     is_marker,
+    keys_of,
     text,
     words_of,
 )
@@ -78,7 +79,7 @@ GLIMPSED_MAX = 8
 """With more markers, a look does not share the round trip of its read."""
 _CHECKPOINT = "rendezvous_checkpoint"
 """The option with which `checkpoint` passes a list for its rules through redis-py."""
-_CHECKPOINTING = Effects(writes_any=True, is_repeatable=False)
+_CHECKPOINTING = Effects(writes_any=True, is_unrepeatable=True)
 _UNPROVEN = object()
 
 
@@ -133,11 +134,7 @@ class _Call:
     is_batch: bool = False
     """Whether the result is a list with an answer for each command."""
     checkpoint: list[Rule] | None = None
-
-    is_async: bool = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.is_async = isinstance(self.store, redis.asyncio.Redis)
+    is_async: bool = False
 
     def send(self, connection: Any) -> Any:
         """Executes it on a connection. For asyncio, the result has to be awaited."""
@@ -203,19 +200,20 @@ class RedisInstrumentor(OrderedInstrumentor):
         before, after = follow(call.connection, call.commands)
         if (session := current_session()) is None or is_suppressed():
             return call.send(call.connection)
+        call.is_async = isinstance(call.store, redis.asyncio.Redis)
         steps = self._execute(call, session, Guest(call.connection, before), after)
         return steps if call.is_async else run_now(steps)
 
     async def _execute(self, call: _Call, session: Session, guest: Guest, after: Mode) -> Any:
         effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
-        read, written = self._rules_for(guest.server, effects)
+        read, written = self._rules_for(guest.server, call.commands, effects)
         role, origin, peer = None, "", self._peer(guest)
         if written:
             role = peer.role
             if time.monotonic() - peer.asked_s >= ROLE_S:
                 role, peer = await self._role(guest, ROLE_S), self._peer(guest)
             origin = await self._prepare_write(session, guest, peer, written, effects, role)
-        elif len(read) == 1 and effects.is_repeatable and not self.reader.is_idle(session):
+        elif len(read) == 1 and not effects.is_unrepeatable:
             result = await self._read_at_once(call, session, guest, peer.witness, read[0])
             if result is not _UNPROVEN:
                 return result
@@ -262,8 +260,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         place = Place.of(rule)
         needed, looks = [], []
         for branch_id in markers:
-            needed.append(counters.counter_of(branch_id, place.prefix))
-            looks.append(guest.addressed(("GET", needed[-1][0]), place.database))
+            needed.append(counter := counters.counter_of(branch_id, place.prefix))
+            looks.append(guest.addressed(("GET", counter[0]), place.database))
         look = Forerunner(call.connection, guest, looks, is_async=call.is_async)
         try:
             result = await call.send(look) if call.is_async else call.send(look)
@@ -316,7 +314,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         The branch of a call that may block, or may turn out to be a read, begins after the answer.
         """
         role = peer.role
-        is_plain = effects.is_plain and not (role.is_replica or guest.mode.is_occupied)
+        is_plain = not (effects.may_block or role.is_replica or guest.mode.is_occupied)
         marking = None
         if is_plain and Trailer.fits(call.connection):
             marking = self._begin_marking(call, guest, peer, role, effects, written, origin)
@@ -376,12 +374,14 @@ class RedisInstrumentor(OrderedInstrumentor):
         if effects.flushes:
             history.forget_notes()
         announces = not self.reader.is_standalone
-        return _Marking(call, guest, write, role, counter, (announces, effects.flushes))
+        return _Marking(call, guest, write, role, history, counter, (announces, effects.flushes))
 
-    def _rules_for(self, server: str, effects: Effects) -> tuple[list[Rule], list[Rule]]:
+    def _rules_for(
+        self, server: str, commands: Sequence[Command], effects: Effects
+    ) -> tuple[list[Rule], list[Rule]]:
         """Returns the rules for the keys that a call reads, and those for what it may write."""
-        read = self.select(server, effects.read) if effects.read else []
-        written = self.select(server, effects.written) if effects.written else []
+        read = self.select(server, keys_of(commands, written=False)) if effects.reads else []
+        written = self.select(server, keys_of(commands, written=True)) if effects.writes else []
         for rule in read + written:
             self._homes.add((rule.service, server))
         if effects.writes_any:
@@ -399,7 +399,7 @@ class RedisInstrumentor(OrderedInstrumentor):
     ) -> list[Rule]:
         """Returns the rules that a call waits for if it may read keys that it does not name."""
         rules = self.select(guest.server)
-        if rules and (effects.written or effects.writes_any):
+        if rules and (effects.writes or effects.writes_any):
             role = await self._role(guest, ROLE_S)
             if role.histories and not role.is_replica:  # a write must not depend on Rendezvous
                 return [one for one in rules if one in named or not one.trust_connection]
@@ -455,7 +455,7 @@ class RedisInstrumentor(OrderedInstrumentor):
 
     def _command_in_cluster(self, original: Hook, store: Any, *command: Any, **options: Any) -> Any:
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
-        written = effects_of([command]).written
+        written = list(keys_of([command], written=True))
         if written and any(self.select(f"{name}/0", written) for name in nodes.startup_nodes):
             instead = f"{NO_CLUSTER}. Use a server without cluster mode."
             self.refuse(written, text(command[0]), instead)
@@ -471,6 +471,7 @@ class _Marking:
         guest: Guest,
         write: Write,
         role: Role,
+        history: History,
         counter: Counter,
         extras: tuple[bool, bool],
     ) -> None:
@@ -481,7 +482,7 @@ class _Marking:
         """The markers that a flush deletes, although monitors may still look for them."""
         self._identity = _identity(role, guest)
         """Empty: a marker on another connection may reach another history."""
-        self._history = History.of(write.witness.identity if write.witness else "")
+        self._history = history
         self._proofs: list[bool] = []
         """For each command that was sent last, whether its marker depends on it."""
         self.trailer = Trailer(call.connection, self._commands(guest))
@@ -490,10 +491,12 @@ class _Marking:
         """Takes the answers to the markers that `trailer` has sent."""
         if is_rejected or not self.trailer.is_sent:
             self.write.rolled_back()
-        if self.trailer.is_sent:
-            await self._end(error, partial(self._receive, self._guest))
-        else:
+        if not self.trailer.is_sent:
             self._history.give_back(self._counter)
+        elif error is None and len(self._proofs) == 1 and self._guest.take_ok():
+            self._commit()  # The usual answer to a marker has arrived with that of its write.
+        else:
+            await self._end(error, partial(self._receive, self._guest))
 
     async def end_afterwards(self, error: BaseException | None) -> None:
         """Writes the markers after the answer to the call."""
@@ -515,11 +518,14 @@ class _Marking:
             if not isinstance(failure, Exception):
                 raise
         else:
-            self.write.committed()
-            for rule, _ in self.write.markers:
-                self._counter.listed_in.add(Place.of(rule))
-            if self._identity or not self._guest.mode.is_occupied:
-                self._history.give_back(self._counter)
+            self._commit()
+
+    def _commit(self) -> None:
+        self.write.committed()
+        for rule, _ in self.write.markers:
+            self._counter.listed_in.add(Place.of(rule))
+        if self._identity or not self._guest.mode.is_occupied:
+            self._history.give_back(self._counter)
 
     async def _apart(self) -> None:
         """Writes the markers on a new connection, which takes no place in the pool."""

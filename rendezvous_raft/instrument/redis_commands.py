@@ -6,9 +6,8 @@ The tables only save work. A command that they lack counts as a read and a write
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 Command = Sequence[Any]
 
@@ -87,12 +86,11 @@ _REPEATABLE = READS - _ANY_KEY - {"MEMORY", "OBJECT", "TOUCH", "WATCH", "XREAD"}
 _ANYWHERE = frozenset(_WITH_KEYS_ANYWHERE.split())
 
 
-@dataclass(slots=True)
-class Effects:
-    """What the commands of one call may do."""
+class Effects(NamedTuple):
+    """What the commands of one call may do. `keys_of` returns the keys that they name."""
 
-    read: list[str] = field(default_factory=list)
-    written: list[str] = field(default_factory=list)
+    reads: bool = False
+    writes: bool = False
     reads_any: bool = False
     """It may read keys that it does not name."""
     writes_any: bool = False
@@ -101,36 +99,58 @@ class Effects:
     """It may write other keys besides those that it names."""
     flushes: bool = False
     """It may remove the markers of earlier writes."""
-    is_plain: bool = True
-    """All commands are known, and none blocks."""
-    is_repeatable: bool = True
-    """All commands only read keys that they name, and neither block nor change the connection."""
+    may_block: bool = False
+    """A command blocks, or is unknown."""
+    is_unrepeatable: bool = False
+    """A command does more than read the keys that it names."""
 
 
-def effects_of(commands: Iterable[Command]) -> Effects:
+def effects_of(commands: Sequence[Command]) -> Effects:
     """Returns what commands may do. Accepts malformed ones too, for Redis to refuse."""
-    effects = Effects()
+    if len(commands) == 1:
+        return _effects_of(commands[0])
+    return Effects(*map(any, zip(*set(map(_effects_of, commands)), strict=True)))
+
+
+def keys_of(commands: Iterable[Command], *, written: bool) -> Iterator[str]:
+    """Yields the keys that commands write, or those that they only read.
+
+    It is a generator because most rules cover a whole server, and never look at the keys.
+    """
     for command in commands:
-        words = words_of(command)
-        effects.is_repeatable &= (name := words[0]) in _REPEATABLE
-        if name in NEUTRAL:
-            continue
-        is_write = name in WRITES or name in BLOCKING
-        if not is_write and name not in READS:
-            effects.reads_any = effects.writes_any = True
-            effects.flushes |= name in {"FLUSHALL", "FLUSHDB", "SWAPDB"}
-            effects.is_plain = False
-            continue
-        keys = list(map(text, words[_place(name, words)]))
-        if name in _STORING:
-            is_write = any(word.upper() in {"STORE", "STOREDIST"} for word in keys[1:])
-        (effects.written if is_write else effects.read).extend(keys)
-        effects.reads_any |= name in _ANY_KEY
-        effects.is_plain &= name not in BLOCKING
-        if name in _SCRIPTS:
-            effects.has_script = True
-            effects.writes_any |= list(map(text, words[2:3])) == ["0"]
+        effects = _effects_of(command)
+        if effects.writes if written else effects.reads:
+            words = words_of(command)
+            yield from map(text, words[_place(words[0], words)])
+
+
+def _effects_of(command: Command) -> Effects:
+    effects = _EFFECTS.get(name := name_of(command), _UNKNOWN)
+    if effects.has_script:
+        return effects._replace(writes_any=list(map(text, words_of(command)[2:3])) == ["0"])
+    if effects.writes and name in _STORING:
+        stores = any(text(one).upper() in {"STORE", "STOREDIST"} for one in words_of(command)[2:])
+        return effects._replace(reads=not stores, writes=stores)
     return effects
+
+
+_UNKNOWN = Effects(reads_any=True, writes_any=True, may_block=True, is_unrepeatable=True)
+_EFFECTS = {
+    **dict.fromkeys(("FLUSHALL", "FLUSHDB", "SWAPDB"), _UNKNOWN._replace(flushes=True)),
+    **{
+        name: Effects(
+            reads=name not in WRITES and name not in BLOCKING,
+            writes=name in WRITES or name in BLOCKING,
+            reads_any=name in _ANY_KEY,
+            has_script=name in _SCRIPTS,
+            may_block=name in BLOCKING,
+            is_unrepeatable=name not in _REPEATABLE,
+        )
+        for name in READS | WRITES | BLOCKING
+    },
+    **dict.fromkeys(NEUTRAL, Effects(is_unrepeatable=True)),
+}
+"""The effects of each command, as far as its name decides them."""
 
 
 def hide_markers(command: Command, answer: object, prefixes: tuple[str, ...]) -> None:

@@ -10,6 +10,7 @@ import re
 from asyncio import StreamWriter, get_running_loop
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -79,12 +80,12 @@ class Guest:
     def __init__(self, connection: Any, mode: Mode = FRESH) -> None:
         self._connection = plain = _without_cache(connection)
         self.mode = mode
-        self.database = int(getattr(plain, "db", 0) or 0)
-        self.address = (
-            getattr(plain, "path", "")
-            or f"{getattr(plain, 'host', '')}:{getattr(plain, 'port', '')}"
+        self.database, self.address, self.server = _names(
+            getattr(plain, "path", ""),
+            getattr(plain, "host", ""),
+            getattr(plain, "port", ""),
+            getattr(plain, "db", 0),
         )
-        self.server = f"{self.address}/{self.database}"
         self.loss: BaseException | None = None
         """The error with which the connection broke during a command of ours."""
 
@@ -124,11 +125,14 @@ class Guest:
             self.loss = error
             raise
 
+    def take_ok(self) -> bool:
+        """Consumes the next answer if it is OK and all that an asyncio stream has received."""
+        if is_ok := (received := _received(self._connection)) == _OK:
+            received.clear()
+        return bool(is_ok)
+
     async def receive(self, count: int) -> list[Any]:
         """Returns the next answers. That of a refused command is its error."""
-        if count == 1 and (received := _received(self._connection)) == _OK:
-            received.clear()  # The usual answer to a marker has arrived with that of its write.
-            return [b"OK"]
         answers: list[Any] = []
         for _ in range(count):
             try:
@@ -223,12 +227,23 @@ class Forerunner(_StandIn):
 
 def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
-    packed = ""
+    packed = b""
     for command in commands:
-        words = list(map(str, command))
-        sizes = map(len, map(str.encode, words))
-        packed += f"*{len(words)}\r\n" + "".join(map("${}\r\n{}\r\n".format, sizes, words))
-    return packed.encode()
+        packed += b"*%d\r\n%b" % (len(command), b"".join(map(_bulk_string, command)))
+    return packed
+
+
+@lru_cache(maxsize=1_024, typed=True)  # Most words recur: names, options and the keys of counters.
+def _bulk_string(word: object) -> bytes:
+    encoded = str(word).encode()
+    return b"$%d\r\n%b\r\n" % (len(encoded), encoded)
+
+
+@lru_cache(maxsize=1_024)
+def _names(path: str, host: str, port: object, db: Any) -> tuple[int, str, str]:
+    """Returns the database, the address and the server for the settings of a connection."""
+    database, address = int(db or 0), path or f"{host}:{port}"
+    return database, address, f"{address}/{database}"
 
 
 def _send(connection: Any, pieces: list[bytes], **options: Any) -> Any:

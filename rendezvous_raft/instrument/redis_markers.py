@@ -84,11 +84,12 @@ class Counter:
     def advance(self, now_ms: int) -> str:
         """Returns the end of the id of the next write."""
         self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
-        return _leading_digits(self.value >> 20) + horizon.as_digits(self.value, 4) + self.name
+        return _leading_digits(self.value >> 20) + horizon.last_digits(self.value) + self.name
 
     def commands(self, branch_id: str, place: Place) -> list[Command]:
         """Returns the command that proves a write, and then one that may fail."""
-        key, value = counters.counter_of(branch_id, place.prefix)
+        key = counters.key_of(self.name, place.prefix)
+        value = branch_id[-horizon.ULID_LENGTH : -counters.NAME_LENGTH]
         commands: list[Command] = [("SET", key, value, "EX", place.ttl_s)]
         if place not in self.listed_in:
             commands.append(("ZADD", place.prefix + counters.REGISTRY, self.began_ms, self.name))

@@ -55,6 +55,11 @@ def as_digits(number: int, length: int = TIME_LENGTH) -> str:
     return digits[length % 2 :]
 
 
+def last_digits(number: int) -> str:
+    """Returns `as_digits(number, 4)`, in a third of the time."""
+    return _PAIRS[number >> 10 & 1023] + _PAIRS[number & 1023]
+
+
 def split(branch_id: str) -> tuple[str, str]:
     """Returns `<service>-` and the ULID of an id that the SDK has made, or two empty texts."""
     if len(branch_id) > ULID_LENGTH and _has_time(branch_id, len(branch_id) - ULID_LENGTH - 1):

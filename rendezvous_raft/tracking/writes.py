@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.client.arguments import BranchSpec
@@ -354,7 +354,8 @@ class Ledger:
     """The recent writes of this process. Each step is one operation on a dictionary."""
 
     def __init__(self) -> None:
-        self._open: WeakValueDictionary[str, Write] = WeakValueDictionary()
+        self._open: dict[str, ref[Write]] = {}
+        """A write that was abandoned removes itself. `WeakValueDictionary` would be slower."""
         self._ended: dict[str, tuple[str, bool]] = {}
         """The `Witness.identity` of the server that has each write, and whether it is marked."""
         self._older = self._ended
@@ -363,7 +364,7 @@ class Ledger:
 
     def begin(self, write: Write, branch_id: str) -> None:
         """Adds a branch of an open write."""
-        self._open[branch_id] = write
+        self._open[branch_id] = ref(write, partial(self._open.pop, branch_id))
 
     def end(self, branch_id: str, identity: str, *, is_marked: bool) -> None:
         """Notes which server has the write of a branch."""
@@ -380,12 +381,12 @@ class Ledger:
 
     def is_open(self, branch_id: str, session: Session) -> bool:
         """Returns whether a request has begun a write in this process, and not ended it."""
-        write = self._open.get(branch_id)
+        write = self._open_write(branch_id)
         return write is not None and write.session.identity is session.identity
 
     def server_of(self, branch_id: str) -> str:
         """Returns the identity of the server that has a write, also an open one. Empty: unknown."""
-        write = self._open.get(branch_id)
+        write = self._open_write(branch_id)
         if write:
             return write._identity  # noqa: SLF001
         return (self._outcome(branch_id) or (_NOWHERE,))[0]
@@ -397,6 +398,9 @@ class Ledger:
     def lacks_marker(self, branch_id: str, identity: str | None) -> bool:
         """Returns whether a server has committed a write, but not yet its marker."""
         return bool(identity) and self._outcome(branch_id) == (identity, False)
+
+    def _open_write(self, branch_id: str) -> Write | None:
+        return found() if (found := self._open.get(branch_id)) else None
 
     def _outcome(self, branch_id: str) -> tuple[str, bool] | None:
         return self._ended.get(branch_id) or self._older.get(branch_id)
