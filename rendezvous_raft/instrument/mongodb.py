@@ -300,7 +300,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                     origin=origin,
                     is_async=isinstance(writes.client, AsyncMongoClient),
                     witness=witness,
-                    ulid=notes.clock.ulid,
+                    ulid=partial(notes.clock.ulid, session.request_id),
                     locator=BESIDE + markers.origin_text().encode(),  # for released readers
                 )
             writes.by_database[key].move_to(server, witness)  # a retry may find another primary

@@ -37,6 +37,7 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.protocol.limits import ID_BYTES_MAX
 from rendezvous_raft.protocol.markers import Layout, bid_of
+from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.tracking.blocks import (
     confirm_writes,
     is_confirming,
@@ -99,7 +100,7 @@ class _Writes:
         find_request(None)  # raises the explanation if there is none
         session = current_session()
         assert session is not None  # noqa: S101 - for the type checker
-        branch_id = branch_id or _ids.branch_id(self.service)
+        branch_id = branch_id or with_hint(_ids.branch_id(self.service), session.request_id)
         if self.layout.is_compat:
             branch_id = bid_of(branch_id, session.request_id)
             if len(branch_id) > ID_BYTES_MAX:

@@ -30,6 +30,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import BESIDE
+from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.retries import retries
@@ -83,9 +84,9 @@ class ServerClock:
         is_near = abs(own_ms - server_ms) <= CLOCK_ERROR_MS_MAX
         return max(own_ms if is_near else server_ms, self._first_ms)
 
-    def ulid(self) -> str:
+    def ulid(self, request_id: str = "") -> str:
         """Returns the end of a new branch id."""
-        return IdFactory(now_ms=self.now_ms).request_id()
+        return with_hint(IdFactory(now_ms=self.now_ms).request_id(), request_id)
 
 
 class Write:

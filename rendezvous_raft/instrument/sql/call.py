@@ -336,7 +336,7 @@ class Call:
             origin=origin,
             is_async=self._link.is_async,
             witness=witness,
-            ulid=facts.clock.ulid,
+            ulid=partial(facts.clock.ulid, self._session.request_id),
             locator=BESIDE + facts.origin.encode(),  # as released readers expect it
         )
 
