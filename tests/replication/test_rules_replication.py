@@ -350,3 +350,21 @@ def test_a_follower_with_a_full_disk_acknowledges_what_it_has(bench: RaftBench) 
     bench.live(0.5)
     assert bench["b"].applied == bench["a"].applied
     assert bench.leaders() == ["a"]
+
+
+def test_only_messages_with_news_need_a_turn(bench: RaftBench) -> None:
+    woken = []
+    for member in bench:
+        member.wake = lambda name=member.name: woken.append(name)
+        member.raft.rng.random = lambda: 0.5  # no election deadline comes before the last one
+    bench.live(1.0)
+    woken.clear()
+    bench.live(1.0)
+    assert not woken
+    bench[B].raft.rng.random = lambda: 0.0
+    bench.live(1.0)
+    assert woken == [B], "its timer must ring earlier"
+    woken.clear()
+    bench.propose("a", b"x3")
+    bench.settle()
+    assert set(woken) == {A, B, C}

@@ -186,6 +186,13 @@ _LENGTHS = {
 }
 _LOG_TERMS = ("last_term", "prev_term", "match_term", "snapshot_term")
 """Terms of log entries. Nobody has an entry of a later term than its own."""
+_CHECKS = {
+    kind: [
+        (name, type_, name in _NEWER_FIELDS.get(kind, ()), name in _LOG_TERMS, name in _UNLIMITED)
+        for name, type_ in {"term": int, **fields, **_NEWER_FIELDS.get(kind, {})}.items()
+    ]
+    for kind, fields in _FIELDS.items()
+}
 
 
 def check_message(message: dict[str, Any]) -> None:
@@ -198,15 +205,20 @@ def check_message(message: dict[str, Any]) -> None:
             type is unknown.
     """
     kind = message["type"]
-    fields = _FIELDS.get(kind)
-    if fields is None:
+    checks = _CHECKS.get(kind)
+    if checks is None:
         raise FrameError(f"unknown message type {kind!r}")
-    newer = _NEWER_FIELDS.get(kind, {})
-    present = [(name, type_) for name, type_ in newer.items() if name in message]
-    for name, type_ in (("term", int), *fields.items(), *present):
-        value = message.get(name)
+    for name, type_, is_newer, is_log_term, is_unlimited in checks:
+        value: Any = message.get(name)
         # `type` and not `isinstance`, because a bool is an int to Python.
-        if type(value) is not type_ or not _is_possible(name, value, message["term"]):
+        if type(value) is not type_:
+            is_possible = is_newer and name not in message
+        elif type_ is int:
+            highest = message["term"] if is_log_term else NUMBER_MAX
+            is_possible = value >= 0 and (is_unlimited or value <= highest)
+        else:
+            is_possible = type_ is bool or _is_possible(name, value)
+        if not is_possible:
             raise FrameError(f"the field {name!r} of {kind!r} is {value!r:.100}")
     if kind == "append":
         _check_append(message)
@@ -214,12 +226,8 @@ def check_message(message: dict[str, Any]) -> None:
         raise FrameError("request ids must be strings")
 
 
-def _is_possible(name: str, value: Any, term: int) -> bool:
-    """Returns whether a field with the right type can have this value."""
-    if type(value) is int:
-        if name in _LOG_TERMS:
-            return 0 <= value <= term
-        return value >= 0 and (value <= NUMBER_MAX or name in _UNLIMITED)
+def _is_possible(name: str, value: Any) -> bool:
+    """Returns whether a text, bytes or a list can have this value."""
     if name in _LENGTHS:
         return len(value) <= _LENGTHS[name]
     if name == "name":

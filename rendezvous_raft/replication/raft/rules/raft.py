@@ -221,6 +221,8 @@ class Raft:
 
         # Followers and candidates
         self.election_deadline_s = clock() + self._new_election_timeout_s()
+        self._ticked_deadline_s = self.election_deadline_s
+        """What the last `tick` knew of that deadline. The next one comes no later."""
         self._state = RaftState(name, log)
         self._pre_votes: set[NodeName] | None = None
         """Who would vote for this node; None if it does not ask."""
@@ -326,6 +328,7 @@ class Raft:
                 self._forget_leader()
             else:
                 self._start_pre_vote()
+        self._ticked_deadline_s = self.election_deadline_s
         return self._heartbeat_due_s if self.is_leader else self.election_deadline_s
 
     def _disk_hangs(self, now_s: float) -> bool:
@@ -375,13 +378,26 @@ class Raft:
             self._check_reply(message)
         if term > self.term and kind not in (*_TERM_IS_A_PROPOSAL, *_TERM_IS_IRRELEVANT):
             self._become_follower(term, None)
+        has_news = self._has_news(sender, message)
         try:
             # `_on_append` handles "append", and so on; `check_message` admits only known types.
             getattr(self, f"_on_{kind}")(sender, message)
         except Exception as error:  # noqa: BLE001 (F8)
             self.host.halt(f"{type(error).__name__}: {error}")
             return
-        self.host.wake()
+        if has_news or self.election_deadline_s < self._ticked_deadline_s:
+            self.host.wake()
+        elif kind == "append":
+            self._disk_hangs(self.clock())  # notes that the disk has nothing to store
+
+    def _has_news(self, sender: NodeName, message: Message) -> bool:
+        """Returns whether a message needs a turn. The heartbeats of an idle cluster do not."""
+        if message["type"] == "append":
+            is_idle = not message["entries"] and message["commit"] <= self.commit_index
+            return not is_idle or bool(self.candidacy.get("preference"))  # turns renew that
+        if message["type"] == "append_reply" and self.is_leader and self.successor is None:
+            return not message["ok"] or message["match"] > self.progress[sender].match_index
+        return True
 
     def check_term(self, term: int) -> None:
         """Raises `FrameError` if no member can be in this term."""
