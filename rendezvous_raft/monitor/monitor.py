@@ -400,7 +400,7 @@ class Monitor:
             return
         self._synced.set()
         if self._streaming_until is not None:
-            self._shards.ask_again.ring()
+            self._shards.ask_soon()
         _log.info(
             "monitor_synced",
             service=self._selection.service,

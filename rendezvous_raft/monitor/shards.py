@@ -21,7 +21,7 @@ from rendezvous_raft.protocol.shard_map import HINT_LENGTH, HOME, hint_of, is_ge
 MAP_INTERVAL_S = 2.0
 """How often a monitor asks for the shards. A new one waits for its subscription."""
 SINGLE_MAP_INTERVAL_S = 60.0
-"""The same for a single cluster, whose node ends the subscription when a shard joins."""
+"""With a single cluster the pause grows to this: a node ends the subscription if a shard joins."""
 ALL = ""
 """The name of the only subscription while the monitor knows of one shard at most, and of the
 closer whose closes name no request."""
@@ -49,8 +49,8 @@ class Shards:
         self._new_subscriber = new_subscriber
         self._new_closer = new_closer
         self._new_early_closer = new_early_closer
-        self.ask_again = Wakeup()
-        """Makes it ask for the shards at once."""
+        self._asking = Wakeup()
+        self._pause_s = MAP_INTERVAL_S
         self.subscribers: dict[str, Subscriber] = {}
         self.closers: dict[str, Closer] = {}
         self.early_closers: dict[str, Closer] = {}
@@ -81,6 +81,11 @@ class Shards:
             return ALL
         return self.owner_of(branch.request_id)
 
+    def ask_soon(self) -> None:
+        """Asks for the shards now, and often for a while: the map of a gateway may be stale."""
+        self._pause_s = MAP_INTERVAL_S / 4
+        self._asking.ring()
+
     async def run(self) -> None:
         """Subscribes and closes until it is cancelled."""
         while True:
@@ -103,8 +108,9 @@ class Shards:
             names = found if len(found) > 1 else (ALL,)
             if names != tuple(self.subscribers):
                 return names
-            pause_s = SINGLE_MAP_INTERVAL_S if ALL in names else MAP_INTERVAL_S
-            await self.ask_again.wait_until(asyncio.get_running_loop().time() + pause_s)
+            self._pause_s = min(2 * self._pause_s, SINGLE_MAP_INTERVAL_S)
+            pause_s = self._pause_s if ALL in names else MAP_INTERVAL_S
+            await self._asking.wait_until(asyncio.get_running_loop().time() + pause_s)
 
     def _replace(self, names: tuple[str, ...]) -> None:
         metadata, selection = self._metadata, self._selection

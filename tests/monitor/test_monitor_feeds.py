@@ -12,11 +12,11 @@ from monitor_fakes import FakeProbe
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.client.arguments import CloseSpec
-from rendezvous_raft.errors import BranchNotFound
+from rendezvous_raft.errors import BranchNotFound, NoLeader
 from rendezvous_raft.monitor import feeds as feeds_module
-from rendezvous_raft.monitor.feeds import LATE_S, LIVE_AFTER_S, SILENT_S, TRUSTED_AFTER
+from rendezvous_raft.monitor.feeds import LATE_S, LIVE_AFTER_S, REVIEW_S, SILENT_S, TRUSTED_AFTER
 from rendezvous_raft.monitor.metrics import MonitorMetrics
-from rendezvous_raft.monitor.monitor import Monitor
+from rendezvous_raft.monitor.monitor import EARLY_PAUSE_S, Monitor
 from rendezvous_raft.monitor.ports import ProbeError, Selection
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.types import BranchId, Service, Tag
@@ -33,6 +33,8 @@ class FeedingProbe(FakeProbe):
         super().__init__()
         self.feeds: dict[str, asyncio.Queue[Item]] = {}
         self.silent = False
+        self.answers_every_s = 1.0
+        self.answers = 0
         self.registry = MetricsRegistry()
 
     def metric(self, line: str) -> bool:
@@ -46,8 +48,9 @@ class FeedingProbe(FakeProbe):
         feed = self.feeds[endpoint] = asyncio.Queue()
         yield ()
         while True:
+            self.answers += 1
             try:
-                async with asyncio.timeout(None if self.silent else 1.0):
+                async with asyncio.timeout(None if self.silent else self.answers_every_s):
                     item = await feed.get()
             except TimeoutError:
                 item = ()
@@ -300,3 +303,83 @@ def test_closes_may_be_delayed_only_while_the_feeds_close_every_branch(group):
         assert not await close_may_be_delayed(bench, probe, "third")
 
     feeding(story, replace(SELECTION, group=group))
+
+
+async def write_unregistered(probe, seconds, name="u"):
+    """Reports 20 markers per second, for which nobody registers a branch."""
+    for number in range(int(seconds * 20)):
+        probe.report([BranchId(f"{name}{number}")])
+        await advance(0.05)
+
+
+def test_markers_that_nobody_registers_cost_nothing_and_can_be_looked_up():
+    async def story(bench, probe):
+        await write_unregistered(probe, 2 * REVIEW_S)
+        assert len(bench.service.calls) == 1
+        assert bench.monitor.statistics().feeds_resting
+        assert not bench.monitor._feeds._reports
+        answers = probe.answers
+        await write_unregistered(probe, 60, "later")
+        assert (probe.answers, len(bench.service.calls), probe.calls) == (answers, 1, [])
+        probe.visible.add(bench.register("u7"))
+        await advance(0.01)
+        assert bench.service.closed == {"u7"}
+        assert bench.monitor.statistics().feeds_resting, "one branch does not pay for the markers"
+        for number in range(100):
+            probe.visible.add(bench.register(f"b{number}"))
+            await advance(0.01)
+        assert not bench.monitor.statistics().feeds_resting
+        await advance(LIVE_AFTER_S)
+        await gain_trust(bench, probe)
+        assert "feed_missed_total{" not in probe.registry.render().decode()
+
+    feeding(story)
+
+
+@pytest.mark.parametrize(
+    ("answers_every_s", "is_pending", "rests"),
+    [(0.1, False, True), (0.1, True, False), (1.0, False, False)],
+)
+def test_only_a_feed_that_polls_in_vain_rests_without_markers(answers_every_s, is_pending, rests):
+    async def story(bench, probe):
+        probe.answers_every_s = answers_every_s
+        if is_pending:
+            bench.register("late")
+        await advance(3 * REVIEW_S)
+        assert bench.monitor.statistics().feeds_resting is rests
+        bench.register("b1")
+        await advance(0.001)
+        probe.report([BranchId("b1")])
+        await advance(0.001)
+        assert bench.service.closed == {"b1"}
+
+    feeding(story)
+
+
+def test_the_feeds_do_not_rest_while_the_cluster_cannot_register():
+    """Early closes still release the readers on their node."""
+
+    async def story(bench, probe):
+        bench.service.item_fault = lambda _: NoLeader("away")
+        await write_unregistered(probe, 3 * REVIEW_S)
+        assert not bench.monitor.statistics().feeds_resting
+
+    feeding(story)
+
+
+def test_closes_are_not_delayed_while_early_closes_pause():
+    # semantics: W8.2
+    async def may_delay(bench, probe, name):
+        probe.report([bench.register(name)])
+        await advance(0.1)
+        return bench.service.last_may_delay
+
+    async def story(bench, probe):
+        await gain_trust(bench, probe)
+        assert await may_delay(bench, probe, "b1")
+        await write_unregistered(probe, 0.05)
+        assert not await may_delay(bench, probe, "b2")
+        await advance(EARLY_PAUSE_S)
+        assert await may_delay(bench, probe, "b3")
+
+    feeding(story)

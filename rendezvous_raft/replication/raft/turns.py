@@ -2,7 +2,8 @@
 
 Each turn does four things in order: advance the timers, commit, apply a bounded slice of committed
 entries, send entries to followers. Any event (message, fsync, proposal, timer) schedules one turn
-at the end of the current loop iteration. Work is therefore batched, and nothing polls (F16).
+at the end of the current loop iteration. Work is therefore batched, and nothing polls (F16). A
+heartbeat without news, and its reply, need no turn.
 """
 
 from __future__ import annotations

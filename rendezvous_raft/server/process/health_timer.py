@@ -1,7 +1,7 @@
-"""Checks the event loop and the engine four times a second.
+"""Measures the lag of the event loop four times a second, and checks the engine.
 
-Each check measures the lag of the event loop, and logs what has changed since the last check: a
-halted engine, a full disk, a new leader, requests that expired while they were open.
+A check logs what has changed since the last one: a halted engine, a full disk, a new leader,
+requests that expired while they were open. A node that is ready checks once a second.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.observability.metrics import ServerMetrics
 
 INTERVAL_S = 0.25
+TICKS_PER_CHECK = 4
 
 
 class HealthTimer:
@@ -57,6 +58,7 @@ class HealthTimer:
         self._open_requests_expired = open_requests_expired
         self._is_ready = is_ready
         self._was_ready = False
+        self._ticks = 0
         self._expired_seen = 0
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = clock.monotonic_s()
@@ -148,4 +150,6 @@ class HealthTimer:
         self._ticked_s = self._clock.monotonic_s()
         self._metrics.loop_lagged(max(self._ticked_s - due_s, 0.0))
         self._schedule()  # before the check, so that a check that raises does not end the timer
-        self.check()
+        self._ticks += 1
+        if not self._was_ready or self._ticks % TICKS_PER_CHECK == 0:
+            self.check()
