@@ -28,6 +28,7 @@ from rendezvous_raft.cli.session import (
 from rendezvous_raft.lab import capacity
 from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway
 from rendezvous_raft.lab.commands.trials import latencies_of, region_options, run_in_directory
+from rendezvous_raft.lab.idle import measure_idle
 from rendezvous_raft.lab.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
 from rendezvous_raft.lab.post_notification_report import BenchmarkDirectory
 from rendezvous_raft.lab.report import Report, heading
@@ -233,6 +234,13 @@ def wait(*, duration: float, output_dir: Path, **options: object) -> None:
 def memory(*, output_dir: Path, **options: object) -> None:
     """Measure the memory of open and of settled requests."""
     _run(capacity.measure_memory, output_dir, **options)
+
+
+@_command("idle", "idle --duration 2m")
+@_duration("30s")
+def idle(*, duration: float, output_dir: Path) -> None:
+    """Measure the CPU time of three nodes and a monitor that nobody uses. Needs redis-server."""
+    _run(measure_idle, output_dir, ["redis-server"], seconds=duration)
 
 
 @_command("failover", "failover --kills 100")
