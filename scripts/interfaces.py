@@ -242,7 +242,7 @@ def metrics() -> Items:
     of_monitor = type(registry)()  # a monitor has some of the metrics that a node has
     _module("monitor.metrics").MonitorMetrics(of_monitor)
     if _has("propagation"):
-        _module("propagation.calls").dropped_contexts()
+        _module("propagation.drops" if _has("system") else "propagation.calls").dropped_contexts()
     registries = [of_monitor, registry]
     if _has_shards_and_replicas():
         _module("client.evidence").prometheus_counter()

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from rendezvous_raft.instrument.arrivals import receiving
     from rendezvous_raft.instrument.holds import hold, hold_async
-    from rendezvous_raft.instrument.instrumentor import NotSupported, Rule
+    from rendezvous_raft.instrument.instrumentor import NotSupported
     from rendezvous_raft.instrument.ordered import checkpoint, checkpoint_async
+    from rendezvous_raft.instrument.rule import Rule
     from rendezvous_raft.instrument.work import Work
     from rendezvous_raft.tracking.blocks import confirm_writes, suppress
     from rendezvous_raft.tracking.reads import moved_reads
@@ -41,7 +42,7 @@ __all__ = [
 
 _MODULES = {
     "NotSupported": "rendezvous_raft.instrument.instrumentor",
-    "Rule": "rendezvous_raft.instrument.instrumentor",
+    "Rule": "rendezvous_raft.instrument.rule",
     "StaleSnapshot": "rendezvous_raft.tracking.sources",
     "Work": "rendezvous_raft.instrument.work",
     "checkpoint": "rendezvous_raft.instrument.ordered",

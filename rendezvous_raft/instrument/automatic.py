@@ -35,7 +35,7 @@ from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES
 
 if TYPE_CHECKING:  # it loads the client, which most processes do not need
-    from rendezvous_raft.instrument.instrumentor import Patcher
+    from rendezvous_raft.instrument.patcher import Patcher
 
 GROUP = "rendezvous_instrumentor"
 """The group of entry points that name the instrumentors of other packages."""

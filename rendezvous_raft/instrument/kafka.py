@@ -23,7 +23,7 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.imports import after_import
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 
 EXTENSION = "confluent_kafka.cimpl"

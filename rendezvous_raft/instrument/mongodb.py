@@ -34,10 +34,11 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument import mongodb_calls
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
 from rendezvous_raft.instrument.mongodb_calls import READS, WRITES, Effects, Place
 from rendezvous_raft.instrument.mongodb_markers import Markers, Notes
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
+from rendezvous_raft.instrument.patcher import Always, Hook
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved, run_now

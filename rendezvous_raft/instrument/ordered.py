@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Iterable
 from typing import Any, Self
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported, Rule
+from rendezvous_raft.instrument.instrumentor import Instrumentor, NotSupported
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.unmatched import Unmatched
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.flavors import resolved, run_now

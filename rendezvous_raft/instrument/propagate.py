@@ -38,7 +38,7 @@ from rendezvous_raft.context import (
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import holds, kafka, tasks, threads
 from rendezvous_raft.instrument.cluster import is_standalone
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import (
     baggage,
     context_fields,

@@ -38,7 +38,7 @@ from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import holds, kafka, tasks
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.cluster import is_standalone
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
 

@@ -28,8 +28,8 @@ from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, R
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import redis_markers
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Rule
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source, Write
+from rendezvous_raft.instrument.patcher import Always, Hook
 from rendezvous_raft.instrument.redis_commands import (
     BLOCKING,
     COUNTED,
@@ -53,6 +53,7 @@ from rendezvous_raft.instrument.redis_connection import (
     follow,
 )
 from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
     COUNTED as COUNTED_LOCATOR,

@@ -24,7 +24,9 @@ from botocore.compat import HAS_CRT
 from botocore.exceptions import ClientError
 from s3transfer.manager import TransferManager
 
-from rendezvous_raft.instrument.instrumentor import Hook, Instrumentor, Rule
+from rendezvous_raft.instrument.instrumentor import Instrumentor
+from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import S3_MARKER_PREFIX
 from rendezvous_raft.shims.branch_list import Pruner, new_entry
 from rendezvous_raft.shims.s3 import (

@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.instrument.instrumentor import Always, Hook
+from rendezvous_raft.instrument.patcher import Always, Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.adapters.mysql import MysqlLink
 from rendezvous_raft.instrument.sql.call import Call

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from rendezvous_raft.context import bind_context, current_session, use_session, variables_of
-from rendezvous_raft.instrument.instrumentor import Hook, Library
+from rendezvous_raft.instrument.patcher import Hook, Library
 
 
 def _submit(

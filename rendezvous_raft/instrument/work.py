@@ -32,6 +32,7 @@ from rendezvous_raft.errors import (
 from rendezvous_raft.instrument import cluster
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
+from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.observations import Finding
@@ -205,7 +206,7 @@ class Work:
     async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
         session = current_session()
         if session is not None and observations.is_on():
-            self._observe(session, observations.place_in_application())
+            self._observe(session, place_in_application())
             session = None
         yield session is None or await self._wait(session, is_async=is_async)
 

@@ -6,14 +6,9 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from rendezvous_raft.context import DropHook, serving
-from rendezvous_raft.propagation.calls import (
-    IN_REQUEST,
-    Admission,
-    IncomingCall,
-    RequestStarter,
-    counting_drops,
-)
+from rendezvous_raft.propagation.calls import IN_REQUEST, Admission, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
+from rendezvous_raft.propagation.drops import counting_drops
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]

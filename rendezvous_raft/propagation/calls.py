@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import cache
 from time import monotonic
 from typing import TYPE_CHECKING, Protocol
 
@@ -27,10 +26,9 @@ from rendezvous_raft.context import (
     current_session,
 )
 from rendezvous_raft.context.session import hurry_hooks
+from rendezvous_raft.propagation.drops import counting_drops, report_drop
 
 if TYPE_CHECKING:
-    from prometheus_client import Counter
-
     from rendezvous_raft.propagation.cookie import BrowserCookie
 
 Headers = Mapping[str, object] | Iterable[tuple[str | bytes, object]]
@@ -74,61 +72,6 @@ class Admission(Protocol):
 
     def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
         """Returns the hold for the response to a call that has just arrived, if it gets one."""
-
-
-@cache
-def dropped_contexts() -> Counter | None:
-    """Returns the counter of ignored contexts, in the default registry of `prometheus_client`.
-
-    None if the application has not installed this library, or has the counter from elsewhere.
-    """
-    try:
-        from prometheus_client import Counter  # noqa: PLC0415  the SDK does not require it
-    except ImportError:
-        return None
-    try:
-        return Counter(
-            "rendezvous_context_dropped",
-            "Contexts that could not be read, or did not fit into a message.",
-            ["carrier"],
-        )
-    except ValueError:  # after a reload of this module
-        return None
-
-
-def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook | None:
-    """Returns a hook that counts ignored contexts and then calls `on_dropped`.
-
-    Args:
-        carrier: What carried the context: `http`, `grpc`, `message` or `cookie`.
-        on_dropped: The hook of the application.
-    """
-    if (counter := dropped_contexts()) is not None:
-        counter.labels(carrier)  # exports 0
-
-    def drop(reason: str) -> None:
-        report_drop(carrier, reason)
-        if on_dropped is not None:
-            on_dropped(reason)
-
-    return drop
-
-
-def report_drop(carrier: str, reason: str) -> None:
-    """Counts a context that could not be read or sent, and warns of the first of each kind."""
-    if (counter := dropped_contexts()) is not None:
-        counter.labels(carrier).inc()
-    _warn_once(carrier, reason)
-
-
-@cache
-def _warn_once(carrier: str, reason: str) -> None:
-    _log.warning(
-        "A context was dropped (%s, %s), so readers cannot wait for its writes."
-        " rendezvous_context_dropped_total counts further ones",
-        carrier,
-        reason,
-    )
 
 
 def context_headers(*, baggage: str | None = None) -> dict[str, str]:

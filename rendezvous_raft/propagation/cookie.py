@@ -25,7 +25,7 @@ from time import time
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
-from rendezvous_raft.propagation.calls import report_drop
+from rendezvous_raft.propagation.drops import report_drop
 
 NAME = "rendezvous"
 TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name

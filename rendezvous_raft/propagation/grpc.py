@@ -32,9 +32,9 @@ from rendezvous_raft.propagation.calls import (
     RequestStarter,
     context_to_send,
     context_to_send_async,
-    counting_drops,
     learn,
 )
+from rendezvous_raft.propagation.drops import counting_drops
 
 ResultT = TypeVar("ResultT")
 Metadata = tuple[tuple[str, str | bytes], ...]

@@ -26,7 +26,8 @@ from rendezvous_raft.context import (
     current_session,
 )
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
-from rendezvous_raft.propagation.calls import context_with_room, counting_drops, wait_until
+from rendezvous_raft.propagation.calls import context_with_room, wait_until
+from rendezvous_raft.propagation.drops import counting_drops
 
 ATTRIBUTES_MAX = 10
 """Attributes of a message in SQS. SNS passes no more than these on to a queue."""

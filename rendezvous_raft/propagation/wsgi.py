@@ -16,8 +16,8 @@ from rendezvous_raft.propagation.calls import (
     Hold,
     IncomingCall,
     RequestStarter,
-    counting_drops,
 )
+from rendezvous_raft.propagation.drops import counting_drops
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized

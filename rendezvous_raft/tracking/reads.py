@@ -27,6 +27,7 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
+from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import suppressed
 from rendezvous_raft.tracking.flavors import resolved, run_now
@@ -209,7 +210,7 @@ class Reader:
         earlier = session.earlier.sessions if session.earlier else ()
         requests = [one for one in (session, *earlier) if not one.is_blank]
         if source is None:
-            place = observations.place_in_application()
+            place = place_in_application()
             _observe_at_node(self._clusters[False], requests, rule, place)
             return
         all_needs = [Needs(one, rule, None, session.reads.asked) for one in requests]
@@ -226,7 +227,7 @@ class Reader:
             if wanted:
                 observations.note(Finding.FRESH, rule.service)
             return
-        observations.note(finding, rule.service, observations.place_in_application(), cause)
+        observations.note(finding, rule.service, place_in_application(), cause)
 
 
 def _observe_at_node(

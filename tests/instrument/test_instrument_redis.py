@@ -403,7 +403,7 @@ def test_the_counted_keys_are_those_of_the_server(redis_server: Any) -> None:
         for name, place in COUNTED.items():
             last = {"LMPOP": ["LEFT"], "ZMPOP": ["MIN"]}.get(name, [])
             command = [name, *["x"] * (place - 1), 2, "k1", "k2", *last]
-            written, read = (keys_of([command], written=one) for one in (True, False))
+            written, read = ([*keys_of([command], written=one)] for one in (True, False))
             keys = store.execute_command("COMMAND GETKEYS", *command)
             assert [*written, *read][-2:] == keys == ["k1", "k2"]
             is_script = place == 2 and not name.endswith("_RO")

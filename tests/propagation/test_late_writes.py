@@ -50,8 +50,8 @@ async def test_a_task_that_writes_after_its_request_is_reported_once(caplog):
     await work.put(False)
     await tasks[0]
     (message,) = caplog.messages
-    place = f"{__file__}:{write.__code__.co_firstlineno + 1}"
-    assert message.startswith(f"{place} writes in the name of the request first, which has ended")
+    place = f"test_late_writes.py:{write.__code__.co_firstlineno + 1} in write"
+    assert f"{place} writes in the name of the request first, which has ended" in message
 
 
 @pytest.mark.parametrize("kind", [list, iter])

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from contextlib import suppress as ignore
 from functools import partial
 
-from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.ordered import Write
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.catalog import Catalog, Facts, Rows
 from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, batches
 from rendezvous_raft.instrument.sql.link import Link, Reopen, Status

@@ -14,24 +14,21 @@ as the connection is idle.
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextlib import suppress as ignore
-from functools import partial
-from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql import notes, prepared, statements
-from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside, insert_elsewhere
-from rendezvous_raft.instrument.sql.link import Address, Link, Peer, Status
+from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside
+from rendezvous_raft.instrument.sql.link import Link, Peer, Status
 from rendezvous_raft.instrument.sql.lookout import Lookout
 from rendezvous_raft.instrument.sql.prepared import Prepared
 from rendezvous_raft.instrument.sql.privileges import Doubt
-from rendezvous_raft.instrument.sql.state import Outcome, State
+from rendezvous_raft.instrument.sql.state import Outcome
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
+from rendezvous_raft.instrument.sql.tracked import Owner
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.blocks import is_suppressed
@@ -39,97 +36,10 @@ from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import Snapshot
 from rendezvous_raft.tracking.writes import Write, look_back
 
-if TYPE_CHECKING:
-    from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-
 READ_ONLY = {"25006", 1290, 1792, 1836}
 """The errors of a server or a transaction that accepts no writes."""
 _SECOND_PHASE = {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
 _WITHOUT_SETTINGS = {Step.CHANGE, Step.BEGIN, Step.COMMIT, Step.ROLLBACK}
-
-
-class Tracked:
-    """What lasts from one call of a connection to the next. It does not keep that alive."""
-
-    def __init__(self, link: Link) -> None:
-        self.state = State(is_mysql=link.dialect.is_mysql, was_used=link.was_used())
-        self.address: Address = link.address()
-        self.peer = link.peer()
-        self.writes: dict[Session, Write] = {}
-        """The open transaction, for each request that has written in it."""
-        self.due: list[Write] = []
-        """Writes that have ended without their markers."""
-        self.prepared: Prepared | None = None
-        """The last transaction that has passed its first phase."""
-        self.doubt: Doubt | None = None
-        """The only statement behind the writes, if its role cannot write their markers."""
-        self.has_changed = False
-        """Whether one of the writes is more than the call of a routine, which may only read."""
-        self.rules: Sequence[Rule] | None = None
-        """Those of its server, if all are for the whole database."""
-        self.is_in_call = False
-        self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
-        """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
-
-    def is_settled(self, owner: SqlInstrumentor) -> bool:
-        """Returns whether no read on this connection has anything to wait for."""
-        session = current_session()
-        if session is None or owner.reader.is_idle(session):
-            return True
-        if prepared.pending and any(one in prepared.pending for one in session.markers):
-            return False  # anybody may have committed it since the last read
-        witness, rules = self.peer.witness, self.rules
-        if rules is None:
-            return False
-        for rule in rules:
-            if not (
-                witness.is_settled(session, rule.service)
-                or owner.reader.has_shown_all(witness, session, rule)
-            ):
-                return False
-        return True
-
-    def can_skip(self, owner: SqlInstrumentor, text: str, *, is_mysql: bool) -> bool:
-        """Returns whether a statement with autocommit needs no `Call`. Most queries need none."""
-        state = self.state
-        if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
-            return False
-        if state.for_next:
-            return False
-        return statements.describe(text, is_mysql=is_mysql).is_plain_query and self.is_settled(
-            owner
-        )
-
-    def conclude(self, outcome: Outcome, *, is_marked: bool = False) -> None:
-        """Ends the writes of a transaction that has ended, or notes that their markers are due."""
-        if outcome is Outcome.PENDING or not self.writes:
-            return
-        writes, self.writes = list(self.writes.values()), {}
-        if outcome is Outcome.ROLLED_BACK:
-            self.roll_back(writes)
-        elif outcome is Outcome.COMMITTED and is_marked:
-            for write in writes:
-                write.committed()
-        else:
-            self.due += writes
-
-    def roll_back(self, writes: Sequence[Write]) -> None:
-        """Ends writes without data. A reader that knows of one still needs its marker."""
-        for write in writes:
-            write.rolled_back()
-        self.due += (write for write in writes if write.is_awaited)
-
-    def abandon(self) -> None:
-        """Notes that the connection is gone, so that the server rolls its transaction back."""
-        if self.state.observe(Status.LOST) is Outcome.ROLLED_BACK:
-            self.conclude(Outcome.ROLLED_BACK)
-        for write in (*self.writes.values(), *self.due):
-            write.in_doubt()
-            if write.is_awaited and (reopen := self.peer.reopen):
-                write.marker_failed(None, partial(insert_elsewhere, reopen, None, write))
-        self.writes, self.due, self.state.is_locked, self.peer = {}, [], False, Peer()
-        if self.state.session_isolation:  # it may connect again
-            self.state.session_isolation = None
 
 
 class Call:
@@ -145,7 +55,7 @@ class Call:
 
     def __init__(
         self,
-        owner: SqlInstrumentor,
+        owner: Owner,
         link: Link,
         statement: Statement | str | None,
         *,
@@ -173,6 +83,15 @@ class Call:
         run_now(self.__aexit__(kind, error, trace))
 
     async def __aenter__(self) -> None:
+        """Prepares the connection for the statement of the application.
+
+        1. Ends the writes of a transaction that has ended unseen, and writes overdue markers.
+        2. Waits for what the statement reads, and begins the branches of what it writes.
+        3. If the statement commits, inserts the markers, so that they commit with the data.
+
+        If the wait fails, the application must find its connection as it has left it. So a
+        transaction that only our statements have opened is rolled back.
+        """
         statement, state = self._statement, self._state
         self._conclude(state.observe(self._link.status()))
         if statement is None:
@@ -205,6 +124,12 @@ class Call:
                 raise self._aside.fatal
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Finds out what the statement has done to the transaction, and ends its writes.
+
+        The invariant: a marker never precedes its data, and every write that may have been
+        committed gets one. A write whose marker did not share its commit becomes due, and
+        `_settle` inserts that marker as soon as the connection is idle.
+        """
         link, tracked, statement = self._link, self.tracked, self._statement
         if self._lookout.is_wrapped:
             await link.end("COMMIT")
@@ -468,7 +393,7 @@ class Call:
 
 @contextmanager
 def outermost(
-    owner: SqlInstrumentor, link: Link, statement: Statement | str | None, **details: bool
+    owner: Owner, link: Link, statement: Statement | str | None, **details: bool
 ) -> Generator[None]:
     """Does what a `Call` does, for a synchronous driver whose methods call each other."""
     if link.status() is Status.LOST or (tracked := owner.tracked(link)).is_in_call:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.dialects import (
     COMMIT_ORDER,
     ISOLATION,

@@ -15,12 +15,14 @@ from importlib import import_module
 from typing import Any, ClassVar, Self
 
 from rendezvous_raft.instrument.imports import after_import, forget
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Patcher, Rule
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
-from rendezvous_raft.instrument.sql.call import Call, Tracked
+from rendezvous_raft.instrument.patcher import Always, Hook, Patcher
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.catalog import Catalog, SqlRule
 from rendezvous_raft.instrument.sql.dialects import Dialect
 from rendezvous_raft.instrument.sql.link import Address, Link
+from rendezvous_raft.instrument.sql.tracked import Tracked
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 
 ADAPTERS = {

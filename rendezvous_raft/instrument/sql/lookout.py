@@ -9,22 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql import notes, prepared
 from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.dialects import batches
 from rendezvous_raft.instrument.sql.link import Link, Status
+from rendezvous_raft.instrument.sql.tracked import Owner
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking.sources import Absence, Snapshot, Source, Witness
 from rendezvous_raft.tracking.writes import ledger
-
-if TYPE_CHECKING:
-    from rendezvous_raft.instrument.sql.call import Tracked
-    from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 
 
 class Lookout:
@@ -36,15 +33,15 @@ class Lookout:
         aside: Runs our statements on it.
     """
 
-    def __init__(self, owner: SqlInstrumentor, link: Link, aside: Aside) -> None:
+    def __init__(self, owner: Owner, link: Link, aside: Aside) -> None:
         self.is_wrapped = False
         """Whether the read runs in a transaction of ours, which the caller has to end."""
         self._owner, self._link, self._aside = owner, link, aside
-        self._tracked: Tracked = owner.tracked(link)
+        self._tracked = owner.tracked(link)
         self._is_lazy = self._was_refused = False
 
     @classmethod
-    def on(cls, owner: SqlInstrumentor, link: Link) -> Lookout:
+    def on(cls, owner: Owner, link: Link) -> Lookout:
         """Returns the lookout of a connection that is not within a call."""
         tracked = owner.tracked(link)
         tracked.conclude(tracked.state.observe(link.status()))

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.dialects import batches, is_plain
 from rendezvous_raft.protocol import horizon

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.instrumentor import Rule
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.link import Link, Status

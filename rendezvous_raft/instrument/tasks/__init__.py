@@ -10,7 +10,7 @@ without Rendezvous ignores it. `../queues.py` names the queues, and warns of oth
 
 from __future__ import annotations
 
-from rendezvous_raft.instrument.instrumentor import Library
+from rendezvous_raft.instrument.patcher import Library
 from rendezvous_raft.instrument.tasks import arq, celery, django, dramatiq, huey, rq
 from rendezvous_raft.instrument.tasks.jobs import RESULT_DELAY_S_MAX
 

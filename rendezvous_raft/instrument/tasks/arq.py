@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation.calls import context_to_send_async

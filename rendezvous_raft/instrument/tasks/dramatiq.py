@@ -16,7 +16,7 @@ from uuid import NAMESPACE_URL, uuid5
 
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
 
 _SETTLED = ("ack", "nack")

@@ -37,8 +37,9 @@ from rendezvous_raft.context.session import EARLIER_PATIENCE_S
 from rendezvous_raft.context.value import has_writes
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.cluster import is_standalone
-from rendezvous_raft.instrument.instrumentor import Hook
-from rendezvous_raft.propagation.calls import context_to_send, report_drop, wait_until
+from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.propagation.calls import context_to_send, wait_until
+from rendezvous_raft.propagation.drops import report_drop
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
 
 RESULT_DELAY_S_MAX = 2.0

@@ -14,7 +14,7 @@ from typing import Any
 
 from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.instrument.instrumentor import Always, Hook, Library
+from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
 
 _AFTER = "rendezvous_after:"

@@ -7,7 +7,7 @@ from typing import Any
 
 from alembic.autogenerate.api import AutogenContext
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
 

@@ -16,7 +16,7 @@ from asyncpg import connect_utils
 from asyncpg.cursor import Cursor, CursorIterator
 from asyncpg.prepared_stmt import PreparedStatement
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.catalog import Rows

@@ -15,7 +15,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorWrapper
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import primary
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.link import Link

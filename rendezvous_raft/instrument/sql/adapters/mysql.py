@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows

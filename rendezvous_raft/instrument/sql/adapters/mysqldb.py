@@ -13,7 +13,7 @@ from MySQLdb import _mysql
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,

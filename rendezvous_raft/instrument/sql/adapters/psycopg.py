@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 from psycopg import errors, generators, pq, sql
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.catalog import Rows

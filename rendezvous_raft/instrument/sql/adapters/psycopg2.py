@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 import psycopg2
 from psycopg2 import extensions, sql
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows

@@ -11,7 +11,7 @@ from pymysql.connections import Connection
 from pymysql.constants import COMMAND, SERVER_STATUS
 from pymysql.cursors import SSCursor
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
     connection_hooks,

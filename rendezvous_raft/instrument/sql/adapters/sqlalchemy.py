@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, NullPool, QueuePool
 from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from rendezvous_raft.instrument.instrumentor import Hook
+from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import primary
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import Link

@@ -16,7 +16,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState, Session
 
 from rendezvous_raft.context import current_session
-from rendezvous_raft.instrument.instrumentor import Hook, Patcher
+from rendezvous_raft.instrument.patcher import Hook, Patcher
 
 NOT_FLUSHED = (
     "The context of a request was sent, as with a task or a message, while a session of SQLAlchemy"
