@@ -249,7 +249,8 @@ class Feeds:
                 continue
             if (bits := reports.pop(branch_id, 0) | bit) != self._everywhere:
                 reports[branch_id] = bits
-            elif self._overdue and self._overdue.pop(branch_id, None):
+            elif branch_id in self._overdue:
+                del self._overdue[branch_id]
                 self._judge(was_reported=True)
             else:
                 visible.append(branch_id)

@@ -128,7 +128,8 @@ class RedisProbe:
         source = (await place.servers())[0]
         stream = stream_key(service, self._prefix)
         # The layers of a client above its connection would triple the cost of an answer.
-        connection = source.client.connection_pool.make_connection()
+        pool: Any = source.client.connection_pool
+        connection = pool.make_connection()
         connection.socket_timeout = None  # the monitor notices a silent feed
         now = asyncio.get_running_loop().time
         last_id, options = b"0-0", ["COUNT", FEED_BATCH_MAX]
