@@ -15,7 +15,7 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 EPILOG = examples(
     "rendezvous gateway --endpoints 127.0.0.1:7600",
     "rendezvous gateway --config gateway.toml",
-    more="docs/gateway.md describes the settings, the certificate and the metrics.",
+    more="docs/scaling.md says when a gateway helps, and which certificate it needs.",
 )
 
 

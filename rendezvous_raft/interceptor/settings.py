@@ -15,7 +15,7 @@ UrlPath = Annotated[str, matching(r"/[!-~]*", "a path that begins with /, withou
 
 
 class ReplicaConfig(NodeConfig):
-    """All settings of one replica. docs/configuration.md describes them."""
+    """All settings of one replica. `rendezvous replicate --help` describes them."""
 
     cluster_id: Name = "replicate"
     listen_address: BindAddress = "127.0.0.1:7680"
