@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -377,7 +378,8 @@ def test_the_reference_names_every_setting_and_its_limits() -> None:
     assert TimerSettings.model_fields.keys() <= named
     for model in (MonitorConfig, WatchConfig):
         assert model.model_fields.keys() <= named
-    defaults = dataclasses.asdict(NodeLimits())
-    for name, (low, high) in LIMIT_RANGES.items():
-        row = f"| `{name}` | {defaults[name]:,} | {low:,} to {high:,} | "
-        assert row in text, row
+    limits = runpy.run_path(str(Path(__file__).parents[1] / "scripts" / "gen_limits.py"))["page"]()
+    for name, default in dataclasses.asdict(NodeLimits()).items():
+        low, high = LIMIT_RANGES[name]
+        row = f"| `{name}` | {default:,} | {low:,} to {high:,} | "
+        assert re.search(re.escape(row) + r"\w.*\. \|\n", limits), row

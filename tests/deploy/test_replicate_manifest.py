@@ -29,7 +29,7 @@ def test_the_pods_replicate_the_log(tmp_path):
     assert replicas["podManagementPolicy"] == "Parallel"
     assert OBJECTS[f"Service/{replicas['serviceName']}"]["spec"]["publishNotReadyAddresses"]
     hosts = [f"log-{n}.{replicas['serviceName']}.default.svc" for n in range(replicas["replicas"])]
-    guide = (ROOT / "docs/replicate.md").read_text(encoding="utf-8").replace("\\\n", " ")
+    guide = (ROOT / "deploy/kubernetes/README.md").read_text(encoding="utf-8").replace("\\\n", " ")
     (command,) = re.findall(r"^rendezvous (cert create .*)$", guide, re.MULTILINE)
     for address in Machine(tmp_path, [Container(host, []) for host in hosts]).addresses.values():
         command += f" --host {address}"

@@ -218,8 +218,8 @@ async def test_the_verdict_names_work_after_the_answer_and_its_remedy_helps(scop
     assert [text for text in texts if text not in output] == [], output
 
 
-def test_every_setting_has_a_flag_a_variable_and_a_row_in_the_reference():
+def test_every_setting_has_a_flag_a_variable_and_a_help_text():
     own = ReplicaConfig.model_fields.keys() - NodeConfig.model_fields.keys()
-    page = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text(encoding="utf-8")
-    assert own == {name for name in own if f"`{name}`" in page and name.upper() in VARIABLES}
+    described = {param.name for param in replicate.params if getattr(param, "help", None)}
+    assert own == {name for name in own if name in described and name.upper() in VARIABLES}
     assert "listen_address" in own <= {param.name for param in replicate.params}
