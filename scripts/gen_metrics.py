@@ -1,16 +1,10 @@
 #!/usr/bin/env python3
-"""Writes `docs/metrics.md`, the list of all metrics, from the code that defines them.
-
-`--check` writes nothing and fails if the page is out of date.
-"""
+"""Prints the list of all metrics as Markdown, from the code that defines them."""
 # ruff: noqa: SLF001 - prometheus_client has no public list of the metrics in a registry
 
 from __future__ import annotations
 
-import argparse
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
@@ -24,15 +18,8 @@ from rendezvous_raft.server.build import Metrics
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 
-TARGET = Path(__file__).resolve().parent.parent / "docs" / "metrics.md"
 PAGE = """\
-# Metrics
-
-Nodes and monitors serve their metrics in Prometheus' text format at `/metrics` on their HTTP \
-address. Names of services and regions are labels up to a limit (`metrics_names_max`); the rest \
-share the label `other`. Ids are never labels.
-
-`scripts/gen_metrics.py` writes this page from the code.
+# All metrics
 
 ## Nodes
 
@@ -44,7 +31,7 @@ share the label `other`. Ids are never labels.
 
 ## Gateways
 
-A [gateway](gateway.md) has these, and the `rendezvous_grpc_server_*` metrics of a node.
+A gateway has these, and the `rendezvous_grpc_server_*` metrics of a node.
 
 {gateways}
 
@@ -56,7 +43,7 @@ A [gateway](gateway.md) has these, and the `rendezvous_grpc_server_*` metrics of
 
 They all also have the usual metrics of a Python process: `process_*` and `python_gc_*`.
 
-## Replicas of an HTTP service
+## Members of a replicated HTTP service
 
 `rendezvous replicate` has these, and those of a node.
 
@@ -107,20 +94,5 @@ def page() -> str:
     )
 
 
-def main() -> int:
-    """Writes the page. With `--check`, returns 1 if it is out of date, and writes nothing."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="compare only, write nothing")
-    arguments = parser.parse_args()
-    text = page()
-    if not arguments.check:
-        TARGET.write_text(text, encoding="utf-8")
-        return 0
-    if TARGET.is_file() and TARGET.read_text(encoding="utf-8") == text:
-        return 0
-    print(f"{TARGET.name} is out of date: run scripts/gen_metrics.py", file=sys.stderr)
-    return 1
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    print(page(), end="")

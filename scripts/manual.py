@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import gen_limits
+import gen_metrics
 from check_releases import public_names
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
@@ -36,18 +38,22 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             files.append(File.generated(config, _place(path), content=_relinked(path)))
         else:
             files.append(File.generated(config, _place(path), abs_src_path=str(path)))
-    pages = {"commands.md": "# Commands\n\n" + "".join(_commands(app, "rendezvous", None))}
+    references = {
+        "commands.md": "# Commands\n\n" + "".join(_commands(app, "rendezvous", None)),
+        "all-limits.md": gen_limits.page(),
+        "all-metrics.md": gen_metrics.page(),
+    }
+    api: dict[str, str] = {}
     for path in public_names():
         name, *_ = places_of(path) or [path]
         # A page for each package, and for each module at the top.
         package = ".".join(name.split(".")[:2])
         page = f"api/{package}.md"
-        pages[page] = pages.get(page, f"# {package}\n\n") + f"::: {name}\n\n"
-    for page, text in pages.items():
+        api[page] = api.get(page, f"# {package}\n\n") + f"::: {name}\n\n"
+    for page, text in (references | api).items():
         files.append(File.generated(config, page, content=text))
     sections = _sections()
-    commands, *api = pages
-    sections["Reference"] += [commands, {"Python API": api}]
+    sections.setdefault("Reference", []).extend([*references, {"Python API": [*api]}])
     config.nav = ["index.md", *({title: entries} for title, entries in sections.items())]
     return files
 

@@ -1,5 +1,5 @@
 # Three replicas of an HTTP service, here the log application, in the namespace `default`.
-# docs/replicate.md has the commands that create the Secret, and says what to change.
+# README.md beside this file has the commands that create the Secret, and says what to change.
 apiVersion: v1
 kind: ConfigMap
 metadata:
