@@ -371,14 +371,14 @@ def test_settings_do_not_change() -> None:
         NodeConfig().name = "other"
 
 
-def test_the_reference_names_every_setting_and_its_limits() -> None:
+def test_the_reference_names_every_setting_and_its_limits(pytestconfig: pytest.Config) -> None:
     text = (Path(__file__).parents[1] / "docs" / "configuration.md").read_text(encoding="utf-8")
     named = {name for row in text.splitlines() for name in re.findall(r"`(\w+)`", row[:200])}
     assert NodeConfig.model_fields.keys() | MemberSettings.model_fields.keys() <= named
     assert TimerSettings.model_fields.keys() <= named
     for model in (MonitorConfig, WatchConfig):
         assert model.model_fields.keys() <= named
-    limits = runpy.run_path(str(Path(__file__).parents[1] / "scripts" / "gen_limits.py"))["page"]()
+    limits = runpy.run_path(str(pytestconfig.rootpath / "scripts" / "gen_limits.py"))["page"]()
     for name, default in dataclasses.asdict(NodeLimits()).items():
         low, high = LIMIT_RANGES[name]
         row = f"| `{name}` | {default:,} | {low:,} to {high:,} | "

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
-
-HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
 
 
-def test_every_recorded_release_has_a_dated_section_and_an_upgrade_path():
-    recorded = {baseline.parent.name for baseline in HERE.glob("*/interfaces.json")}
-    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+def test_every_recorded_release_has_a_dated_section_and_an_upgrade_path(pytestconfig):
+    root = pytestconfig.rootpath
+    recorded = {file.parent.name for file in root.glob("tests/**/releases/*/interfaces.json")}
+    changelog = (root / "CHANGELOG.md").read_text(encoding="utf-8")
     dated = set(re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", changelog, re.MULTILINE))
-    upgrading = (ROOT / "docs" / "upgrading.md").read_text(encoding="utf-8")
+    upgrading = (root / "docs" / "upgrading.md").read_text(encoding="utf-8")
     listed = re.search(r"from each release: (.*?)\. ", upgrading)[1]
     assert "294f089" in recorded
     assert recorded <= dated  # A release is dated before the gate records it.
