@@ -44,8 +44,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         "all-metrics.md": gen_metrics.page(),
     }
     api: dict[str, str] = {}
-    for path in public_names():
-        name, *_ = places_of(path) or [path]
+    for public in public_names():
+        name, *_ = places_of(public) or [public]
         # A page for each package, and for each module at the top.
         package = ".".join(name.split(".")[:2])
         page = f"api/{package}.md"
