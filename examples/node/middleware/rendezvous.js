@@ -1,5 +1,5 @@
 // Lets the reads of a request see its writes, on replicas of PostgreSQL and across services.
-// For Express and pg. It needs no server, and follows docs/format.md of Rendezvous.
+// For Express and pg. It needs no server, and follows proto/FORMAT.md of Rendezvous.
 //
 // `Request` has the reads and the writes. The sections after it have the SQL and the formats.
 

@@ -1,5 +1,5 @@
 // Package rendezvous lets the reads of a request see its writes, on replicas of PostgreSQL and
-// across services. It needs no server, and follows docs/format.md of Rendezvous.
+// across services. It needs no server, and follows proto/FORMAT.md of Rendezvous.
 //
 // Start with Store.Write and Store.Read. The sections after them have the SQL and the formats.
 package rendezvous
