@@ -126,9 +126,10 @@ print(Post.objects.db, *(router.allow_migrate(one, "blog") for one in ("default"
     assert output.split() == ["default", "replica", "True", "False"]
 
 
-def test_the_programs_in_the_concepts_run():
-    page = (ROOT / "docs" / "concepts.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize(("name", "count"), [("concepts.md", 1), ("zones.md", 3)])
+def test_the_programs_in_the_concepts_run(name, count):
+    page = (ROOT / "docs" / name).read_text(encoding="utf-8")
     programs = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    assert len(programs) == 2
+    assert len(programs) == count
     start = "from rendezvous_raft.testing import TestServer\nclient = TestServer().client('us')\n"
     subprocess.run([sys.executable, "-c", start + "".join(programs)], check=True)

@@ -1,4 +1,4 @@
-"""Checks the SDK against the test vectors of `docs/format.md`, which Node.js and Go use too."""
+"""Checks the SDK against the test vectors of `proto/FORMAT.md`, which Node.js and Go use too."""
 
 from __future__ import annotations
 

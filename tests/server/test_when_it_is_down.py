@@ -16,6 +16,7 @@ from rendezvous_raft.server.build import build_server
 
 PAGE = Path(__file__).parents[2] / "docs" / "when-it-is-down.md"
 NOBODY = "127.0.0.1:1"
+BRANCH = "post-storage-01KDE5R2AB7XK3M9QZ2WDH4TC8"
 
 
 @pytest.fixture(scope="module")
@@ -40,20 +41,20 @@ async def running() -> AsyncIterator[AsyncClient]:
 async def test_a_service_continues_or_stops_as_it_chose(page: dict[str, Any]) -> None:
     async with AsyncClient(NOBODY, region="us") as client:
         with client.request():
-            assert await page["register"](client, fail_open=True)
+            await page["register"](client, BRANCH, fail_open=True)
             with pytest.raises(RendezvousError) as failure:
-                await page["register"](client, fail_open=False)
+                await page["register"](client, BRANCH, fail_open=False)
             assert failure.value.retryable
-            assert await page["may_read"](client) is False
+            assert await page["is_visible"](client) is False
 
 
-async def test_a_reader_does_not_wait_for_a_writer_that_failed_open(
+async def test_a_reader_has_no_evidence_for_a_writer_that_failed_open(
     page: dict[str, Any], running: AsyncClient
 ) -> None:
     async with AsyncClient(NOBODY) as unreachable:
         with running.request():
-            await page["register"](unreachable, fail_open=True)
-            assert await page["may_read"](running) is True
+            await page["register"](unreachable, BRANCH, fail_open=True)
+            assert await page["is_visible"](running) is False
 
 
 async def test_a_monitor_of_ones_own_releases_the_readers(
@@ -61,7 +62,7 @@ async def test_a_monitor_of_ones_own_releases_the_readers(
 ) -> None:
     closing = asyncio.create_task(page["close_all"](running, "post-storage", "us"))
     with running.request():
-        await page["register"](running, fail_open=False)
-        assert await page["may_read"](running) is True
+        await page["register"](running, BRANCH, fail_open=False)
+        assert await page["is_visible"](running) is True
     closing.cancel()
     await asyncio.gather(closing, return_exceptions=True)
