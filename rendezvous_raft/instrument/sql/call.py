@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextlib import suppress as ignore
+from functools import partial
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
