@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rendezvous_raft.devcluster.cluster import MonitorSettings
 from rendezvous_raft.lab.local_cluster import REGIONS, SERVICE, cpu_seconds, local_cluster
-from rendezvous_raft.lab.report import Report
+from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.redis import RedisServer
 
 SETTLE_S = 5.0
@@ -45,6 +45,7 @@ async def measure_idle(
         cpu_s, wake_ups = (sum(after[one][at] - before[one][at] for one in some) for at in (0, 1))
         figures = {"cpu_percent": 100 * cpu_s / seconds, "wake_ups_per_s": wake_ups / seconds}
         report.rows.append({"process": title, **figures})
+    report.panels = [Panel("CPU time", report.rows, "cpu_percent", "{process}")]
     return report
 
 
