@@ -44,7 +44,7 @@ ANSWER_TIMEOUT_S = 2.0
 SCAN_BATCH = 1_000
 FEED_BATCH_MAX = 500
 FEED_BLOCK_MS = 1_000
-"""How long one XREAD waits for new entries."""
+"""How long one XREAD waits for new entries. Shorter than `ANSWER_TIMEOUT_S`."""
 FEED_PAUSE_S = 0.004
 FEED_PAUSE_PER_ENTRY_S = 0.0005
 FEED_PAUSE_MAX_S = 0.020
@@ -127,17 +127,18 @@ class RedisProbe:
         place = next(one for one in self._endpoints if one.name == endpoint)
         source = (await place.servers())[0]
         stream = stream_key(service, self._prefix)
-        # The layers of a client above its connection would triple the cost of an answer.
+        # The layers of a client above its connection add much to the cost of an answer.
         pool: Any = source.client.connection_pool
         connection = pool.make_connection()
-        connection.socket_timeout = None  # the monitor notices a silent feed
+        connection.socket_timeout = None  # it would start a task for each command
         now = asyncio.get_running_loop().time
         last_id, options = b"0-0", ["COUNT", FEED_BATCH_MAX]
         try:
             while True:
                 asked_at = now()
-                await connection.send_command("XREAD", *options, "STREAMS", stream, last_id)
-                entries = _entries(await connection.read_response())
+                async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                    await connection.send_command("XREAD", *options, "STREAMS", stream, last_id)
+                    entries = _entries(await connection.read_response())
                 pause_s = feed_pause_s(len(entries), waited_s=now() - asked_at)
                 yield await place.confirm(source, _branches(entries))
                 options[2:] = "BLOCK", FEED_BLOCK_MS
