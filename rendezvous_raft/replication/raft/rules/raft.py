@@ -178,6 +178,8 @@ class Raft:
     """The fields that `preferred_leader.py` adds to each acknowledgement."""
     chosen_term = 0
     """The last term for which an operator named this node as the leader."""
+    _ticked_deadline_s = float("inf")
+    """The election deadline that the last `tick` knew. The next one comes no later."""
 
     def __init__(  # noqa: PLR0915
         self,
@@ -221,8 +223,6 @@ class Raft:
 
         # Followers and candidates
         self.election_deadline_s = clock() + self._new_election_timeout_s()
-        self._ticked_deadline_s = self.election_deadline_s
-        """What the last `tick` knew of that deadline. The next one comes no later."""
         self._state = RaftState(name, log)
         self._pre_votes: set[NodeName] | None = None
         """Who would vote for this node; None if it does not ask."""
