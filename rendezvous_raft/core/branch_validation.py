@@ -27,8 +27,8 @@ def fresh_branches(
     fresh: dict[BranchId, NewBranch] = {}
     for new in branches:
         branch_id = new.branch_id
-        existing = state.branches.get(branch_id)
-        if existing is not None:
+        if branch_id in state.branch_index:
+            existing = state.branches[branch_id]
             if existing.request_id != request_id or not existing.has_content_of(new):
                 return Rejected(Reason.BRANCH_CONFLICT, branch_id)
             continue

@@ -11,7 +11,7 @@ import enum
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.model import Request, State
 from rendezvous_raft.core.past import Expiry, IdRange, Past, prefix_of, split_branch_id, time_in
-from rendezvous_raft.core.shards import retired_of
+from rendezvous_raft.core.shards import Sharding, retired_of
 from rendezvous_raft.types import BranchId, RequestId, Service
 
 CLOCK_LEAD_MS_MAX = 1_000
@@ -33,11 +33,19 @@ class Doubt(enum.StrEnum):
 
 def doubt_about(state: State, request_id: RequestId) -> Doubt | None:
     """Returns why the state may lack an open branch that was registered in a request (T3)."""
-    if state.sharding and (retired := retired_of(state.sharding, request_id)) and retired.is_lost:
+    request = state.requests.get(request_id)
+    if request is None:
+        return doubt_about_absent(state, request_id)
+    if state.sharding and _is_lost(state.sharding, request_id):
         return Doubt.SHARD_LOST
-    request, past = state.requests.get(request_id), state.past
-    if request is not None:
-        return Doubt(request.doubt) if request.doubt else None
+    return Doubt(request.doubt) if request.doubt else None
+
+
+def doubt_about_absent(state: State, request_id: RequestId) -> Doubt | None:
+    """Returns `doubt_about` for a request that is not in the state."""
+    if state.sharding and _is_lost(state.sharding, request_id):
+        return Doubt.SHARD_LOST
+    past = state.past
     if past is None:
         return None
     if request_id in past.lost:
@@ -51,13 +59,15 @@ def doubt_about(state: State, request_id: RequestId) -> Doubt | None:
     return None
 
 
-def has_expired_before(state: State, request_id: RequestId) -> bool:
-    """Returns whether a request that is not in the state has, or may have, been there."""
-    if request_id in state.expired_requests:
-        return True
-    past = state.past
-    time_ms = past and past.forgotten.last_ms and time_in(request_id)
-    return bool(time_ms and past and past.forgotten.covers(time_ms))
+def _is_lost(sharding: Sharding, request_id: RequestId) -> bool:
+    retired = retired_of(sharding, request_id)
+    return retired is not None and retired.is_lost
+
+
+def may_be_forgotten(past: Past, request_id: RequestId) -> bool:
+    """Returns whether an absent request may have had a tombstone that has ended."""
+    time_ms = past.forgotten.last_ms and time_in(request_id)
+    return bool(time_ms) and past.forgotten.covers(time_ms)
 
 
 def may_revive(state: State, request_id: RequestId) -> bool:

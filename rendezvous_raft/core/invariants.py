@@ -14,22 +14,44 @@ from rendezvous_raft.core.model import (
     State,
     bytes_of_branch,
     bytes_of_regions,
+    bytes_saved_by_packing,
 )
 from rendezvous_raft.types import ALL_REGIONS, BranchId, Region, RequestId, Service
 
 
 def check_basic(state: State) -> list[str]:
     """Returns the violations in a single state."""
-    return [*_check_requests(state), *_check_indexes(state), *_check_lifetime(state)]
+    if broken := _check_tables(state):
+        return broken  # the other checks could not read every request and branch
+    checks = _check_requests, _check_indexes, _check_sharing, _check_lifetime
+    return [sentence for check in checks for sentence in check(state)]
+
+
+def _check_tables(state: State) -> list[str]:
+    orders = (state.settled_order, state.open_order, state.overdue_order)
+    broken = [
+        f"{request_id} is not in exactly one order"
+        for request_id in state.requests
+        if sum(request_id in order for order in orders) != 1
+    ]
+    if broken:
+        return broken
+    requests = list(state.requests.values())
+    sequences = [request.sequence for request in requests]
+    if len(requests) != len(state.requests) or sequences != sorted(sequences):
+        broken.append("the order of requests differs from the requests")
+    index: dict[BranchId, Branch | RequestId] = {}
+    for request_id, request in zip(state.requests, requests, strict=True):
+        is_packed = state.requests.stored(request_id) is not request
+        index.update((b.branch_id, request_id if is_packed else b) for b in request.branches)
+    if index != state.branch_index:
+        broken.append("the index of branches differs from the requests")
+    return broken
 
 
 def _check_requests(state: State) -> list[str]:
     broken: list[str] = []
-    seen: dict[BranchId, RequestId] = {}
     for request_id, request in state.requests.items():
-        orders = (state.settled_order, state.open_order, state.overdue_order)
-        if sum(request_id in order for order in orders) != 1:
-            broken.append(f"{request_id} is not in exactly one order")
         if bool(request.open_branches) == (request_id in state.settled_order):
             broken.append(f"{request_id} is in the order of the other state")
         if request.last_activity_ms > state.time_ms:
@@ -38,17 +60,12 @@ def _check_requests(state: State) -> list[str]:
         if still_open != list(request.open_branches):
             broken.append(f"{request_id}: open branches differ from the masks")
         for branch in request.branches:
-            seen[branch.branch_id] = request_id
             if branch.request_id != request_id:
                 broken.append(f"{branch.branch_id} is in the wrong request")
             if branch.open_mask >> branch.slots:
                 broken.append(f"{branch.branch_id} is open in a region that it does not have")
             if list(branch.regions) != sorted(dict.fromkeys(branch.regions)):
                 broken.append(f"{branch.branch_id}: regions are not a sorted set")
-    if dict(sorted(seen.items())) != {
-        branch_id: branch.request_id for branch_id, branch in sorted(state.branches.items())
-    }:
-        broken.append("the index of branches differs from the requests")
     return broken
 
 
@@ -65,17 +82,8 @@ def _check_indexes(state: State) -> list[str]:
             queues.setdefault(branch.service, []).append(branch)
     if queues != {service: list(queue.after(0)) for service, queue in state.queues.items()}:
         broken.append("the queues differ from the open branches")
-    if list(state.requests.values()) != list(state.request_order.after(0)):
-        broken.append("the order of requests differs from the requests")
     if counts != state.open_by_region:
         broken.append("the counts per region differ from the open branches")
-    in_use = Counter(branch.regions for branch in state.branches.values())
-    if in_use != {regions: shared.branches for regions, shared in state.regions_in_use.items()}:
-        broken.append("the combinations of regions differ from the branches")
-    size = REQUEST_BYTES * len(state.requests)
-    size += sum(map(bytes_of_branch, state.branches.values())) + sum(map(bytes_of_regions, in_use))
-    if size != state.bytes_of_requests:
-        broken.append("the estimated memory differs from the requests")
     if state.branches_open != len(open_branches):
         broken.append("the count of open branches is wrong")
     by_request = [lease_id for leases in state.leases_by_request.values() for lease_id in leases]
@@ -97,20 +105,30 @@ def _check_indexes(state: State) -> list[str]:
     return broken
 
 
+def _check_sharing(state: State) -> list[str]:
+    broken: list[str] = []
+    branches = list(state.branches.values())
+    templates = Counter(branch.template for branch in branches)
+    if templates != {template: template.branches for template in state.templates.values()}:
+        broken.append("the templates differ from the branches")
+    region_sets = Counter(template.region_set for template in templates)
+    if region_sets != {shared: shared.templates for shared in state.region_sets.values()}:
+        broken.append("the combinations of regions differ from the branches")
+    size = REQUEST_BYTES * len(state.requests) + sum(map(bytes_of_branch, branches))
+    size += sum(map(bytes_of_regions, state.region_sets))
+    packed = [name for name, stored in state.settled_order.items() if isinstance(stored, tuple)]
+    saved = sum(bytes_saved_by_packing(state.requests[name]) for name in packed)
+    if (size, saved) != (state.bytes_of_requests, state.bytes_saved):
+        broken.append("the estimated memory differs from the requests")
+    return broken
+
+
 def _check_lifetime(state: State) -> list[str]:
     broken: list[str] = []
     for order in (state.settled_order, state.open_order):
-        stamps = [
-            state.requests[request_id].last_activity_ms
-            for request_id in order
-            if request_id in state.requests
-        ]
-        if len(stamps) != len(order):
-            broken.append("an order names a request that is not there")
+        stamps = [state.requests[request_id].last_activity_ms for request_id in order]
         if stamps != sorted(stamps):
             broken.append("an order is not by activity")
-    if any(request_id not in state.requests for request_id in state.overdue_order):
-        broken.append("an overdue request is not there")
     broken += [
         f"{key} is both alive and expired"
         for key in state.requests

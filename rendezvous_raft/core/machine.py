@@ -21,7 +21,8 @@ moves the request to the end of one of two orders, for open and for settled requ
 recently changed requests are at the front of each order. Expiry starts there and stops at the first
 request that is too young. A request with an open monitored branch does not expire there. It becomes
 overdue, and stays until it is evicted. `past.py` remembers how dropped requests ended, and a new
-branch revives one.
+branch revives one. The state packs settled requests (`packing.py`), and `State.requests` gives
+copies of those. So a rule that changes a request gets it from `State.request_to_change`.
 
 A shard registers only the requests that it owns. Once it is sealed, its requests never change
 again, and the home shard adopts them part by part.
@@ -105,6 +106,7 @@ from rendezvous_raft.core.queries import (
     open_requests,
     remembers_from,
 )
+from rendezvous_raft.core.request import NO_DEPENDANTS
 from rendezvous_raft.core.results import (
     Applied,
     BranchesClosed,
@@ -149,7 +151,9 @@ _FROZEN_BY_SEAL = (*_REGISTRATIONS, CloseBranches, ExpireRequests, EvictRequests
 
 _Answer = tuple[Result, tuple[Event, ...]]
 _GLOBAL = BranchKind.GLOBAL  # reading a member from its enum is slow in Python 3.11
-_intern: Callable[[str], Any] = sys.intern
+_CLOSED = CloseOutcome.CLOSED
+_ONE_CLOSED = BranchesClosed((_CLOSED,))
+"""The most frequent result. The state remembers results, so they share this one."""
 _id_of = attrgetter("branch_id")
 
 
@@ -219,33 +223,30 @@ class StateMachine:
         if created:
             if len(self.state.requests) >= self.limits.requests_open_max:
                 return Rejected(Reason.LIMIT, "requests_open_max"), ()
-            self._add_request(request_id, command.at_ms)
-            self.state.settled_order[request_id] = None
+            self._touch(self._add_request(request_id, command.at_ms, is_expired=False))
             events = (RequestOpened(request_id),)
         return RequestRegistered(request_id, created), events
 
     def _is_expired(self, request_id: RequestId) -> bool:
         return request_id not in self.state.requests and request_id in self.state.expired_requests
 
-    def _add_request(self, request_id: RequestId, at_ms: int) -> Request:
+    def _add_request(self, request_id: RequestId, at_ms: int, *, is_expired: bool) -> Request:
         """Adds a request. The caller puts it into one of the orders."""
         state = self.state
-        state.request_sequence += 1
-        request = Request(request_id, at_ms, state.request_sequence, state.time_ms, [], {}, {})
+        sequence = state.request_sequence = state.request_sequence + 1
+        request = Request(request_id, at_ms, sequence, state.time_ms, [], {}, NO_DEPENDANTS)
         if state.past is not None:
-            doubt = evidence.doubt_about(state, request_id)
-            request.doubt = doubt.value if doubt else ""
-            request.is_revived = evidence.has_expired_before(state, request_id)
+            if doubt := evidence.doubt_about_absent(state, request_id):
+                request.doubt = doubt.value
+            request.is_revived = is_expired or evidence.may_be_forgotten(state.past, request_id)
         state.add_request(request)
         return request
 
     def _register_branches(self, command: RegisterBranches) -> _Answer:
-        state = self.state
-        request_id = command.request_id
+        state, request_id, at_ms = self.state, command.request_id, command.at_ms
         request = state.requests.get(request_id)
-        if (request is None and request_id in state.expired_requests) and not (
-            command.branches and evidence.may_revive(state, request_id)
-        ):
+        is_expired = request is None and request_id in state.expired_requests
+        if is_expired and not (command.branches and evidence.may_revive(state, request_id)):
             return Rejected(Reason.REQUEST_EXPIRED, request_id), ()
         fresh = fresh_branches(state, request_id, command.branches)
         if isinstance(fresh, Rejected):
@@ -253,21 +254,22 @@ class StateMachine:
         over = limit_exceeded(state, self.limits, request, fresh)
         if over:
             return Rejected(Reason.LIMIT, over), ()
-        events: list[Event] = []
-        if request is None:
-            request = self._add_request(request_id, command.at_ms)
-            (state.open_order if fresh else state.settled_order)[request_id] = None
-            events.append(RequestOpened(request_id))
-        elif fresh:
-            self._before_change(request, None)
-        opened: list[BranchOpened] = []
         writer = command.caller and self._stored_name(command.caller)
-        for new in fresh:
-            opened.append(self._add_branch(request, new, command.at_ms, writer))  # noqa: PERF401
-        if fresh and not events:
-            self._touch(request)
-        events += self._after_look_ups(opened) if state.look_ups else opened
         branch_ids = tuple(map(_id_of, command.branches))
+        events: list[Event]
+        if request is None:
+            request = self._add_request(request_id, at_ms, is_expired=is_expired)
+            events = [RequestOpened(request_id)]
+        elif fresh:
+            request, events = state.request_to_change(request_id), []
+            self._before_change(request, None)
+        else:
+            return BranchesRegistered(request_id, branch_ids, already_existed=True), ()
+        opened: list[BranchOpened] = []
+        for new in fresh:
+            opened.append(self._add_branch(request, new, at_ms, writer))  # noqa: PERF401
+        self._touch(request)
+        events += self._after_look_ups(opened) if state.look_ups else opened
         return BranchesRegistered(request_id, branch_ids, not fresh), tuple(events)
 
     def _register_numbered(self, command: RegisterNumbered) -> _Answer:
@@ -300,37 +302,17 @@ class StateMachine:
         self, request: Request, new: NewBranch, at_ms: int, writer: str
     ) -> BranchOpened:
         state = self.state
-        state.branch_sequence += 1
-        # Many branches share the same names. Interning keeps each name in memory once.
-        service, tag = _intern(new.service), _intern(new.tag)
-        branch = Branch(
-            new.branch_id,
-            request.request_id,
-            service,
-            tag,
-            new.kind,
-            new.regions,
-            _intern(new.zone),
-            new.parent_branch_id,
-            new.monitored,
-            new.locator,
-            at_ms,
-            state.revision,
-            state.branch_sequence,
-            (1 << len(new.regions)) - 1 or 1,
-            None,
-            writer,
-        )
-        state.add_branch(request, branch)
+        sequence = state.branch_sequence = state.branch_sequence + 1
+        branch = state.add_branch(request, new, writer, at_ms, state.revision, sequence)
         if new.parent_branch_id:
             state.link_to_parent(request, branch)
         state.add_open(branch)
-        state.count_regions(branch.regions, 1)
+        state.count_regions(branch, branch.regions, 1)
         return BranchOpened(
             request.request_id,
             new.branch_id,
-            service,
-            tag,
+            branch.service,
+            branch.tag,
             branch.regions,
             new.kind is _GLOBAL,
             new.monitored,
@@ -340,65 +322,73 @@ class StateMachine:
         )
 
     def _touch(self, request: Request) -> None:
-        """Records that a request changed now, and moves it to the end of its order."""
-        state = self.state
-        request_id = request.request_id
-        request.last_activity_ms = state.time_ms
-        state.leave_order(request_id)
-        order = state.open_order if request.open_branches else state.settled_order
-        order[request_id] = None
+        """Records that a request changed now, and moves it to the end of its order.
+
+        Call it after the change, because the state may pack a settled request.
+        """
+        request.last_activity_ms = self.state.time_ms
+        self.state.move_to_end(request)
 
     # Closes
 
     def _close_branches(self, command: CloseBranches) -> _Answer:
         events: list[Event] = []
         caller = command.caller and self._stored_name(command.caller)
-        outcomes = [self._close(close, command.at_ms, events, caller) for close in command.closes]
-        return BranchesClosed(tuple(outcomes)), tuple(events)
+        outcomes: list[CloseOutcome] = []
+        for close in command.closes:
+            outcomes.append(self._close(close, command.at_ms, events, caller))  # noqa: PERF401
+        is_usual = len(outcomes) == 1 and outcomes[0] is _CLOSED
+        return _ONE_CLOSED if is_usual else BranchesClosed(tuple(outcomes)), tuple(events)
 
     def _close(
         self, close: Close, at_ms: int, events: list[Event], caller: str = ""
     ) -> CloseOutcome:
-        branch = self.state.branches.get(close.branch_id)
+        state, branch_id = self.state, close.branch_id
+        branch = state.branch_index.get(branch_id)
         if branch is None:
-            if close.branch_id in self.state.expired_branches:
+            if branch_id in state.expired_branches:
                 return CloseOutcome.REQUEST_EXPIRED
             return self._answer_look_up(close, events)
-        bits = branch.bits_of(close)
-        if branch.kind is _GLOBAL and close.branch_id in self.state.look_ups:
-            bits = 1  # the look-up could not tell the monitor that the branch is global
+        if type(branch) is not Branch:
+            branch = state.branches[branch_id]  # a copy will do, because it is closed everywhere
+        is_global = branch.kind is _GLOBAL
+        # A look-up could not tell the monitor that the branch is global.
+        bits = 1 if is_global and branch_id in state.look_ups else branch.bits_of(close)
         if not bits:
             return CloseOutcome.REGION_NOT_OF_BRANCH
         bits &= branch.open_mask
         if not bits:
             return CloseOutcome.ALREADY_CLOSED
-        request = self.state.requests[branch.request_id]
-        self._before_change(request, branch)
+        request_id = branch.request_id
+        request = state.open_order.get(request_id) or state.overdue_order[request_id]
+        if self.watchers:
+            self._before_change(request, branch)
         regions = branch.close(bits, at_ms)
         if caller and caller not in branch.ended_by:
             branch.ended_by += (caller,)
-        self.state.count_regions(regions, -1)
-        if close.all_regions and self.state.past and branch.service in self.state.announced:
-            self.state.past.withdrawn.add([branch.branch_id], self.state.time_ms)
+        state.count_regions(branch, regions, -1)
+        if close.all_regions and state.past and branch.service in state.announced:
+            state.past.withdrawn.add([branch_id], state.time_ms)
         events.append(
             BranchClosed(
-                branch.request_id,
+                request_id,
                 branch.branch_id,
                 branch.service,
                 branch.tag,
                 regions,
-                branch.kind is _GLOBAL,
+                is_global,
                 branch.monitored,
             )
         )
         if not branch.open_mask:
-            self.state.remove_open(branch)
-            del request.open_branches[branch.branch_id]
+            state.remove_open(branch)
+            del request.open_branches[branch_id]
             if not request.open_branches:
                 request.open_branches.clear()  # frees its table
-                events.append(RequestSettled(request.request_id))
-        self._touch(request)
-        return CloseOutcome.CLOSED
+                events.append(RequestSettled(request_id))
+        request.last_activity_ms = state.time_ms
+        state.move_to_end(request)
+        return _CLOSED
 
     # Look-ups of branches that are not registered
 
@@ -584,8 +574,8 @@ class StateMachine:
             before_ms = state.time_ms - ttl_ms
             for request in inactive_requests(state, order, before_ms, keep, room, branches_room):
                 if state.past and any(b.is_listed for b in request.open_branches.values()):
-                    state.leave_order(request.request_id)
-                    state.overdue_order[request.request_id] = None
+                    del state.open_order[request.request_id]
+                    state.overdue_order[request.request_id] = request
                 else:
                     dropped.append(request)
                 room -= 1
@@ -771,12 +761,14 @@ class StateMachine:
 
     def _adopt_request(self, row: hand_over.HandedRequest) -> list[Event]:
         state = self.state
-        request = state.requests.get(row.request_id)
-        if request is None:
-            request = self._add_request(row.request_id, row.at_ms)
+        if row.request_id not in state.requests:
+            is_expired = row.request_id in state.expired_requests
+            request = self._add_request(row.request_id, row.at_ms, is_expired=is_expired)
+            state.open_order[row.request_id] = request  # so that it is found as a twin
             if not row.is_continued:  # otherwise its first branches have expired here
                 request.is_revived, request.doubt = row.is_revived, row.doubt
         else:
+            request = state.request_to_change(row.request_id)
             self._before_change(request, None)
         events: list[Event] = []
         for new, at_ms, closed_at_ms, writer, ended_by in row.branches:
@@ -788,13 +780,14 @@ class StateMachine:
                     self._before_change(state.requests[twin.request_id], None)
                     state.requests[twin.request_id].doubt = request.doubt
                 continue
-            opened = self._add_branch(request, new, at_ms, "")
-            branch = state.branches[new.branch_id]
-            if state.version >= WRITERS_VERSION:  # an older member does not read the names
-                branch.writer, branch.ended_by = sys.intern(writer), ended_by
+            has_names = state.version >= WRITERS_VERSION  # an older member does not read them
+            opened = self._add_branch(request, new, at_ms, writer if has_names else "")
+            branch = request.branches[-1]
+            if has_names:
+                branch.ended_by = ended_by
             for slot, closed_ms in enumerate(closed_at_ms):
                 if closed_ms is not None:
-                    state.count_regions(branch.close(1 << slot, closed_ms), -1)
+                    state.count_regions(branch, branch.close(1 << slot, closed_ms), -1)
             if branch.open_mask:
                 events.append(replace(opened, regions=branch.open_regions()))
             else:

@@ -6,16 +6,22 @@ from the log. Use a `dict` or a `list` for it, never a `set`.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from sys import getsizeof, intern
-from typing import Generic, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias
 
-from rendezvous_raft.core.commands import Close, NewBranch, Scope
+from rendezvous_raft.core.commands import NewBranch, Scope
 from rendezvous_raft.core.memory import Answers, ExpiredIds
+from rendezvous_raft.core.packing import Branches, Packed, Requests, branch_layout, pack, unpack
 from rendezvous_raft.core.past import Past, prefix_of
+from rendezvous_raft.core.request import Branch as Branch  # noqa: PLC0414 (exported)
+from rendezvous_raft.core.request import RegionSet, Template, TemplateKey
+from rendezvous_raft.core.request import Request as Request  # noqa: PLC0414 (exported)
+from rendezvous_raft.core.sequences import BLOCK_LEN as BLOCK_LEN  # noqa: PLC0414 (exported)
+from rendezvous_raft.core.sequences import InSequence as InSequence  # noqa: PLC0414 (exported)
+from rendezvous_raft.core.sequences import RequestOrder
 from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.types import (
     ALL_REGIONS,
@@ -35,6 +41,16 @@ REQUEST_BYTES = 650
 """Estimated memory of a request without branches, with its place in every index."""
 BRANCH_BYTES = 487
 """Estimated memory of a branch with empty ids and no names, with its place in every index."""
+REQUEST_BYTES_SAVED = 400
+BRANCH_BYTES_SAVED = 300
+"""What packing takes off these two estimates."""
+PACKED_ESTIMATE_VERSION = 6
+"""The first command version at which every member packs requests. Before it, a member may need the
+memory of the unpacked form, so `State.size_bytes` counts that."""
+UNPACKED_MAX = 2_000
+"""The most recently settled requests stay unpacked: waits and further writes come soon."""
+PACKED_BRANCHES_MAX = 32
+"""A request with more branches stays unpacked, because each read would unpack all of them."""
 LEASE_BYTES = 1_000
 """Estimated memory of a wait lease, group member, look-up or announced name."""
 REGION_BYTES = 100
@@ -61,145 +77,7 @@ REQUEST_TRANSITIONS = (
 )
 """The states of a request: (from, command, to)."""
 
-_REGIONLESS = BranchKind.REGIONLESS  # reading a member from its enum is slow in Python 3.11
-
-
-@dataclass(slots=True, eq=False)
-class Branch:
-    """One write of a request, which becomes visible region by region."""
-
-    branch_id: BranchId
-    request_id: RequestId
-    service: Service
-    tag: Tag
-    kind: BranchKind
-    regions: tuple[Region, ...]
-    """Sorted. Empty unless the kind is REGIONAL."""
-    zone: Zone
-    parent_branch_id: BranchId
-    monitored: bool
-    locator: bytes
-    at_ms: int
-    """The proposer's wall clock."""
-    revision: Revision
-    """The revision of the registration."""
-    sequence: int
-    """Position in the registration order of the whole cluster."""
-    open_mask: int
-    """Bit i is set while `regions[i]` is open; bit 0 stands for a global or regionless branch."""
-    closed_at_ms: list[int | None] | None = None
-    """When each region was closed, in the order of `regions`. None until the first close."""
-    writer: str = ""
-    """Who registered it. Empty if the cluster did not know, and then any client may withdraw it."""
-    ended_by: tuple[str, ...] = ()
-    """Who has closed it in some region, apart from its monitors."""
-
-    @property
-    def slots(self) -> int:
-        """The number of bits that the mask uses."""
-        return len(self.regions) or 1
-
-    @property
-    def is_listed(self) -> bool:
-        """Whether subscribers get the branch."""
-        return self.monitored and self.kind is not _REGIONLESS
-
-    def is_open_in(self, region: Region) -> bool:
-        """Returns whether the branch is open in a region, or in any region for `""` (S3).
-
-        A global branch is open in every region until it is closed.
-        """
-        if not self.open_mask:
-            return False
-        if not region or self.kind is BranchKind.GLOBAL:
-            return True
-        slot = self.slot_of(region)
-        return slot is not None and bool(self.open_mask >> slot & 1)
-
-    def slot_of(self, region: Region) -> int | None:
-        """Returns the position of a region in `regions`, or None if the branch does not have it."""
-        regions = self.regions
-        slot = bisect_left(regions, region)
-        return slot if slot < len(regions) and regions[slot] == region else None
-
-    def open_regions(self) -> tuple[Region, ...]:
-        """Returns the regions where it is open. Empty for a global or regionless branch."""
-        if self.closed_at_ms is None:
-            return self.regions
-        return tuple(r for i, r in enumerate(self.regions) if self.open_mask >> i & 1)
-
-    def close(self, bits: int, at_ms: int) -> tuple[Region, ...]:
-        """Clears these bits, which must be set, and returns their regions."""
-        self.open_mask &= ~bits
-        slots = self.slots
-        if bits + 1 == 1 << slots:  # a fast path for closing everything at once
-            self.closed_at_ms = [at_ms] * slots
-            return self.regions
-        if self.closed_at_ms is None:
-            self.closed_at_ms = [None] * slots
-        closed: list[Region] = []
-        while bits:
-            slot = (bits & -bits).bit_length() - 1  # the lowest bit
-            bits &= bits - 1
-            self.closed_at_ms[slot] = at_ms
-            closed.append(self.regions[slot])
-        return tuple(closed)
-
-    def has_content_of(self, new: NewBranch) -> bool:
-        """Returns whether a registration has the same content as this branch (semantics G2)."""
-        return (
-            self.service == new.service
-            and self.tag == new.tag
-            and self.kind is new.kind
-            and self.regions == new.regions
-            and self.zone == new.zone
-            and self.parent_branch_id == new.parent_branch_id
-            and self.monitored == new.monitored
-            and self.locator == new.locator
-        )
-
-    def bits_of(self, close: Close) -> int:
-        """Returns the bits of the mask that a close refers to, or 0 for an unknown region (W4)."""
-        if close.all_regions:
-            return (1 << self.slots) - 1
-        if not close.region:
-            return 1 if self.kind is BranchKind.GLOBAL else 0
-        slot = self.slot_of(close.region)
-        return 0 if slot is None else 1 << slot
-
-
-@dataclass(slots=True, eq=False)
-class UsedNames:
-    """The names that the first branches of a request use. Queries read more branches as needed."""
-
-    branches_read: int = 0
-    services: dict[Service, None] = field(default_factory=dict)
-    regions: dict[Region, None] = field(default_factory=dict)
-    """With `ALL_REGIONS` if there is a global branch."""
-    tags: dict[tuple[Service, Tag], None] = field(default_factory=dict)
-    """Each tag with its service, and also with `""`."""
-
-
-@dataclass(slots=True, eq=False)
-class Request:
-    """One end-to-end unit of work. It is settled while `open_branches` is empty."""
-
-    request_id: RequestId
-    at_ms: int
-    sequence: int
-    """Position in the registration order of the whole cluster."""
-    last_activity_ms: int
-    """The cluster time of the last change."""
-    branches: list[Branch] = field(default_factory=list)
-    open_branches: dict[BranchId, Branch] = field(default_factory=dict)
-    dependants: dict[Service, dict[Service, None]] = field(default_factory=dict)
-    """For each service, the services that registered a branch under one of its branches."""
-    used: UsedNames | None = None
-    """Kept only for a request with many branches."""
-    is_revived: bool = False
-    """Whether earlier branches have expired, so that `dependants` may be incomplete."""
-    doubt: str = ""
-    """An `evidence.Doubt`, if one of those branches may have been open."""
+_intern: Callable[[str], Any] = intern
 
 
 HiddenBranches: TypeAlias = tuple[Service, Zone | None]
@@ -256,68 +134,6 @@ class LookUp(NamedTuple):
     """The regions in which a monitor has found it."""
 
 
-ItemT = TypeVar("ItemT", Branch, Request)
-BLOCK_LEN = 512
-"""Sequence numbers per block of an `InSequence`."""
-
-
-class InSequence(Generic[ItemT]):
-    """Branches or requests in registration order, which can be read from any position.
-
-    A `dict` can only be read from its beginning. So this keeps one short `dict` for each interval
-    of sequence numbers.
-    """
-
-    __slots__ = ("_blocks",)
-
-    def __init__(self) -> None:
-        self._blocks: dict[int, dict[int, ItemT]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._blocks)
-
-    def add(self, item: ItemT) -> None:
-        """Adds an item. Its sequence number must be higher than all before."""
-        number = item.sequence // BLOCK_LEN
-        block = self._blocks.get(number)
-        if block is None:
-            block = self._blocks[number] = {}
-        block[item.sequence] = item
-
-    def remove(self, item: ItemT) -> None:
-        """Removes an item."""
-        number = item.sequence // BLOCK_LEN
-        block = self._blocks[number]
-        del block[item.sequence]
-        if not block:
-            del self._blocks[number]
-
-    def after(self, sequence: int) -> Iterator[ItemT]:
-        """Yields the items with a higher sequence number. Change nothing in the meantime."""
-        blocks, first = self._blocks, sequence // BLOCK_LEN
-        if first in blocks:
-            yield from (item for item in blocks[first].values() if item.sequence > sequence)
-        # Looking up the next numbers avoids a walk over all earlier blocks. After a long gap, the
-        # walk is shorter.
-        last = next(reversed(blocks), first)
-        looked_up_to = min(last, first + len(blocks))
-        for number in range(first + 1, looked_up_to + 1):
-            if number in blocks:
-                yield from blocks[number].values()
-        if looked_up_to < last:
-            for number, block in blocks.items():
-                if number > looked_up_to:
-                    yield from block.values()
-
-
-@dataclass(slots=True, eq=False)
-class RegionsInUse:
-    """A combination of regions, and the number of branches that have it."""
-
-    regions: tuple[Region, ...]
-    branches: int = 0
-
-
 @dataclass(slots=True, eq=False)
 class State:
     """The whole replicated state."""
@@ -331,18 +147,21 @@ class State:
     branch_sequence: int = 0
     numbers: dict[str, int] = field(default_factory=dict)
     """The next request number for each prefix (`RegisterNumbered`). It never decreases."""
-    requests: dict[RequestId, Request] = field(default_factory=dict)
-    """In registration order."""
-    request_order: InSequence[Request] = field(default_factory=InSequence)
-    """The same requests, for reading them page by page."""
-    branches: dict[BranchId, Branch] = field(default_factory=dict)
-    settled_order: dict[RequestId, None] = field(default_factory=dict)
+    settled_order: dict[RequestId, Request | Packed] = field(default_factory=dict)
     """The settled requests, least recently changed first."""
-    open_order: dict[RequestId, None] = field(default_factory=dict)
+    open_order: dict[RequestId, Request] = field(default_factory=dict)
     """The open requests that are not overdue, least recently changed first."""
-    overdue_order: dict[RequestId, None] = field(default_factory=dict)
+    overdue_order: dict[RequestId, Request] = field(default_factory=dict)
     """The requests that stay only for their open monitored branches, oldest first."""
-    queues: dict[Service, InSequence[Branch]] = field(default_factory=dict)
+    request_order: RequestOrder = field(default_factory=RequestOrder)
+    """The ids of all requests, for reading them page by page."""
+    requests: Requests = field(init=False)
+    """The requests of all three orders, for reading. To change one, use `request_to_change`."""
+    branch_index: dict[BranchId, Branch | RequestId] = field(default_factory=dict)
+    """Each branch, or the id of its request if that is packed."""
+    branches: Branches = field(init=False)
+    """The same branches, for reading."""
+    queues: dict[Service, InSequence] = field(default_factory=dict)
     """For each service, the monitored branches that are open in any region."""
     leases: dict[LeaseId, WaitLease] = field(default_factory=dict)
     leases_by_request: dict[RequestId, dict[LeaseId, WaitLease]] = field(default_factory=dict)
@@ -373,14 +192,30 @@ class State:
     """The results of the commands of the last minute, for repeated proposals."""
     keyed_answers: Answers = field(default_factory=Answers)
     """The results of commands whose id is from an idempotency key, for retries by clients."""
-    regions_in_use: dict[tuple[Region, ...], RegionsInUse] = field(default_factory=dict)
-    """The combinations of regions. All branches with the same regions share one tuple."""
+    templates: dict[TemplateKey, Template] = field(default_factory=dict)
+    region_sets: dict[tuple[Region, ...], RegionSet] = field(default_factory=dict)
     bytes_of_requests: int = 0
-    """The estimated memory of the requests, their branches and their regions."""
+    """The estimated memory of the requests, their branches and their regions, all unpacked."""
+    bytes_saved: int = 0
+    """How much less the packed requests take."""
     branches_open: int = 0
     _open_by_region: dict[Region, int] = field(default_factory=dict)
-    _uncounted: dict[tuple[Region, ...], int] = field(default_factory=dict)
+    _uncounted: dict[RegionSet | tuple[Region, ...], int] = field(default_factory=dict)
     """What `_open_by_region` lacks, for each combination of regions."""
+    _to_pack: deque[RequestId] = field(default_factory=deque)
+    """The requests that settled last. Some may be open again, or gone."""
+    _last_regions: tuple[Region, ...] | None = None
+    _last_region_set: RegionSet | None = None
+    """The result of the last look-up in `region_sets`, which has to read every region."""
+
+    def __post_init__(self) -> None:
+        self.requests = Requests(
+            self.request_order,
+            settled=self.settled_order,
+            still_open=self.open_order,
+            overdue=self.overdue_order,
+        )
+        self.branches = Branches(self.branch_index, self.settled_order)
 
     @property
     def open_by_region(self) -> dict[Region, int]:
@@ -397,6 +232,7 @@ class State:
         """
         return (
             self.bytes_of_requests
+            - (self.bytes_saved if self.version >= PACKED_ESTIMATE_VERSION else 0)
             + self.expired_requests.size_bytes
             + self.expired_branches.size_bytes
             + self.answers.size_bytes
@@ -407,34 +243,131 @@ class State:
         )
 
     def add_request(self, request: Request) -> None:
-        """Adds a request without branches."""
-        self.requests[request.request_id] = request
+        """Adds a request without branches. The caller then calls `move_to_end`."""
         self.request_order.add(request)
         self.bytes_of_requests += REQUEST_BYTES
 
-    def add_branch(self, request: Request, branch: Branch) -> None:
-        """Adds a branch to its request and to the index of all branches."""
-        in_use = self.regions_in_use.get(branch.regions)
-        if in_use is None:
-            regions = cast("tuple[Region, ...]", tuple(map(intern, branch.regions)))
-            in_use = self.regions_in_use[regions] = RegionsInUse(regions)
-            self.bytes_of_requests += bytes_of_regions(regions)
-        in_use.branches += 1
-        branch.regions = in_use.regions
-        self.bytes_of_requests += bytes_of_branch(branch)
-        self.branches[branch.branch_id] = branch
-        request.branches.append(branch)
-        if branch.open_mask:
-            request.open_branches[branch.branch_id] = branch
+    def request_to_change(self, request_id: RequestId) -> Request:
+        """Returns a request of the state itself, never a copy. Unpacks it if necessary."""
+        stored = self.requests.stored(request_id)
+        if stored is None:
+            raise KeyError(request_id)
+        if isinstance(stored, Request):
+            return stored
+        request = self.settled_order[request_id] = unpack(request_id, stored)
+        for branch in request.branches:
+            self.branch_index[branch.branch_id] = branch
+        self.bytes_saved -= bytes_saved_by_packing(request)
+        return request
 
-    def _drop_branch(self, branch: Branch) -> None:
-        del self.branches[branch.branch_id]
-        self.bytes_of_requests -= bytes_of_branch(branch)
-        in_use = self.regions_in_use[branch.regions]
-        in_use.branches -= 1
-        if not in_use.branches:
-            del self.regions_in_use[branch.regions]
-            self.bytes_of_requests -= bytes_of_regions(branch.regions)
+    def move_to_end(self, request: Request) -> None:
+        """Puts a request at the end of the settled or the open order, wherever it was."""
+        request_id = request.request_id
+        if not (self.open_order.pop(request_id, None) or self.settled_order.pop(request_id, None)):
+            self.overdue_order.pop(request_id, None)
+        if request.open_branches:
+            self.open_order[request_id] = request
+            return
+        self.settled_order[request_id] = request
+        # One is packed for each that settles, so no command has to pack many.
+        to_pack = self._to_pack
+        to_pack.append(request_id)
+        if len(to_pack) > UNPACKED_MAX:
+            self._pack(to_pack.popleft())
+
+    def _pack(self, request_id: RequestId) -> None:
+        request = self.settled_order.get(request_id)
+        if type(request) is not Request or len(request.branches) > PACKED_BRANCHES_MAX:
+            return
+        if packed := pack(request):
+            self.settled_order[request_id] = packed
+            for branch in request.branches:
+                self.branch_index[branch.branch_id] = request_id
+            self.bytes_saved += bytes_saved_by_packing(request)
+
+    def add_branch(
+        self,
+        request: Request,
+        new: NewBranch,
+        writer: str,
+        at_ms: int,
+        revision: Revision,
+        sequence: int,
+    ) -> Branch:
+        """Adds a branch that is open everywhere to its request and to the index of branches."""
+        region_set = self._last_region_set
+        if region_set is None or new.regions is not self._last_regions:
+            region_set = self.region_sets.get(new.regions) or self._add_region_set(new.regions)
+            self._last_regions, self._last_region_set = new.regions, region_set
+        # The hash of an enum member is slow, and so is its property `value`.
+        key = new.service, new.tag, new.zone, new.kind._value_, region_set, new.monitored, writer
+        template = self.templates.get(key) or self._add_template(new, region_set, writer)
+        template.branches += 1
+        branch_id, locator = new.branch_id, new.locator
+        # Positional arguments are much faster than keywords.
+        branch = Branch(
+            branch_id,
+            request.request_id,
+            template.service,
+            template.tag,
+            template.kind,
+            region_set.regions,
+            template.zone,
+            new.parent_branch_id,
+            template.monitored,
+            template.locator if locator == template.locator else locator,
+            at_ms,
+            revision,
+            sequence,
+            template,
+            template.full_mask,
+            None,
+            template.writer,
+        )
+        self.bytes_of_requests += bytes_of_branch(branch)
+        self.branch_index[branch_id] = request.open_branches[branch_id] = branch
+        if request.branches:
+            request.branches.append(branch)
+        else:
+            request.branches = [branch]  # `append` would reserve room for four
+        return branch
+
+    def _add_region_set(self, regions: tuple[Region, ...]) -> RegionSet:
+        regions = tuple(map(_intern, regions))
+        made = self.region_sets[regions] = RegionSet(regions, branch_layout(len(regions) or 1))
+        self.bytes_of_requests += bytes_of_regions(regions)
+        return made
+
+    def _add_template(self, new: NewBranch, region_set: RegionSet, writer: str) -> Template:
+        service, tag, zone, writer = map(_intern, (new.service, new.tag, new.zone, writer))
+        key = service, tag, zone, new.kind.value, region_set, new.monitored, writer
+        # Names need not be ASCII.
+        names_bytes = service.__sizeof__() + tag.__sizeof__() + zone.__sizeof__()
+        region_set.templates += 1
+        made = self.templates[key] = Template(
+            key,
+            service,
+            tag,
+            zone,
+            new.kind,
+            region_set,
+            new.monitored,
+            writer,
+            new.locator,
+            is_listed=new.monitored and new.kind is not BranchKind.REGIONLESS,
+            full_mask=(1 << len(new.regions)) - 1 or 1,
+            branch_bytes=BRANCH_BYTES + names_bytes + 8 * len(new.regions),  # 8 for each close
+        )
+        return made
+
+    def _drop_template(self, template: Template) -> None:
+        del self.templates[template.key]
+        region_set = template.region_set
+        region_set.templates -= 1
+        if not region_set.templates:
+            del self.region_sets[region_set.regions]
+            self.bytes_of_requests -= bytes_of_regions(region_set.regions)
+            self._last_region_set = None
 
     def link_to_parent(self, request: Request, branch: Branch) -> None:
         """Records that the service of a branch depends on that of its parent (semantics 3.1)."""
@@ -443,12 +376,12 @@ class State:
             if parent is None:
                 request.is_revived = True
             elif parent.service != branch.service:
-                request.dependants.setdefault(parent.service, {})[branch.service] = None
+                request.add_dependant(parent.service, branch.service)
 
     def add_open(self, branch: Branch) -> None:
         """Counts an open branch, and adds it to the queue of its service if it is monitored."""
         self.branches_open += 1
-        if branch.is_listed:
+        if branch.template.is_listed:
             queue = self.queues.get(branch.service)
             if queue is None:
                 queue = self.queues[branch.service] = InSequence()
@@ -457,25 +390,27 @@ class State:
     def remove_open(self, branch: Branch) -> None:
         """Undoes `add_open`."""
         self.branches_open -= 1
-        if branch.is_listed:
-            queue = self.queues[branch.service]
-            queue.remove(branch)
-            if not queue:
-                del self.queues[branch.service]
+        if branch.template.is_listed and self.queues[branch.service].remove(branch):
+            del self.queues[branch.service]
 
-    def count_regions(self, regions: tuple[Region, ...], step: int) -> None:
+    def count_regions(self, branch: Branch, regions: tuple[Region, ...], step: int) -> None:
         """Adds `step` to the counts of the regions in which a branch was opened or closed.
 
         Most branches have the same regions, which are counted together when somebody asks.
         """
         uncounted = self._uncounted
-        uncounted[regions] = uncounted.get(regions, 0) + step
-        if len(uncounted) > UNCOUNTED_MAX:
-            self._count_uncounted()
+        key = branch.template.region_set if regions is branch.regions else regions
+        if key in uncounted:
+            uncounted[key] += step
+        else:
+            uncounted[key] = step
+            if len(uncounted) > UNCOUNTED_MAX:
+                self._count_uncounted()
 
     def _count_uncounted(self) -> None:
         counts = self._open_by_region
-        for regions, difference in self._uncounted.items():
+        for key, difference in self._uncounted.items():
+            regions = key.regions if isinstance(key, RegionSet) else key
             for region in regions or (ALL_REGIONS,):
                 if count := counts.get(region, 0) + difference:
                     counts[region] = count
@@ -484,24 +419,27 @@ class State:
         self._uncounted.clear()
 
     def drop_request(self, request: Request) -> None:
-        """Removes a request, its branches and its leases from every index."""
+        """Removes a request, its branches and its leases from every index. It may be a copy."""
+        request_id = request.request_id
         for branch in request.open_branches.values():
             self.remove_open(branch)
-            self.count_regions(branch.open_regions(), -1)
+            self.count_regions(branch, branch.open_regions(), -1)
         for branch in request.branches:
-            self._drop_branch(branch)
-        for lease in list(self.leases_by_request.get(request.request_id, {}).values()):
-            self.drop_lease(lease)
-        del self.requests[request.request_id]
+            del self.branch_index[branch.branch_id]
+            self.bytes_of_requests -= bytes_of_branch(branch)
+            branch.template.branches -= 1
+            if not branch.template.branches:
+                self._drop_template(branch.template)
+        if request_id in self.leases_by_request:
+            for lease in list(self.leases_by_request[request_id].values()):
+                self.drop_lease(lease)
         self.request_order.remove(request)
         self.bytes_of_requests -= REQUEST_BYTES
-        self.leave_order(request.request_id)
-
-    def leave_order(self, request_id: RequestId) -> None:
-        """Removes a request from the order that it is in."""
-        self.settled_order.pop(request_id, None)
-        self.open_order.pop(request_id, None)
-        self.overdue_order.pop(request_id, None)
+        if request.open_branches:
+            if not self.open_order.pop(request_id, None):
+                del self.overdue_order[request_id]
+        elif type(self.settled_order.pop(request_id)) is tuple:
+            self.bytes_saved -= bytes_saved_by_packing(request)
 
     def is_announced(self, service: Service, region: Region) -> bool:
         """Returns whether a monitor has subscribed to a service in a region."""
@@ -574,9 +512,12 @@ class State:
 def bytes_of_branch(branch: Branch) -> int:
     """Returns the estimated memory of a branch without what it shares with others."""
     ids = len(branch.branch_id) + len(branch.parent_branch_id) + len(branch.locator)
-    # Names need not be ASCII. `getsizeof` would take several times as long.
-    names = branch.service.__sizeof__() + branch.tag.__sizeof__() + branch.zone.__sizeof__()
-    return BRANCH_BYTES + ids + names + 8 * len(branch.regions)  # `closed_at_ms` is that long
+    return branch.template.branch_bytes + ids
+
+
+def bytes_saved_by_packing(request: Request) -> int:
+    """Returns how much less memory a request takes in its packed form, at least."""
+    return REQUEST_BYTES_SAVED + BRANCH_BYTES_SAVED * len(request.branches)
 
 
 def bytes_of_regions(regions: tuple[Region, ...]) -> int:

@@ -14,14 +14,9 @@ from typing import TypeAlias
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.events import ExpiredBranch
 from rendezvous_raft.core.evidence import was_closed
-from rendezvous_raft.core.model import (
-    Branch,
-    HiddenBranches,
-    Request,
-    State,
-    UsedNames,
-    WaitLease,
-)
+from rendezvous_raft.core.model import HiddenBranches, State, WaitLease
+from rendezvous_raft.core.packing import Packed, sequence_of, templates_of
+from rendezvous_raft.core.request import Branch, Request, UsedNames
 from rendezvous_raft.types import (
     ALL_REGIONS,
     BranchId,
@@ -75,8 +70,9 @@ def _holding(
     state: State, request: Request, scope: Scope, *, mutual_waits: bool = True, since: int = 0
 ) -> Callable[[Branch], bool]:
     """Returns a function that tells whether an open branch blocks a wait with this scope."""
-    services = scope_services(request, scope)
-    hidden = _hidden_by_waits(state, request, scope, since) if mutual_waits else None
+    services = scope.services and scope_services(request, scope)
+    may_hide = mutual_waits and gives_way(scope)
+    hidden = _hidden_by_waits(state, request, scope, since) if may_hide else None
 
     def holds(branch: Branch) -> bool:
         return (
@@ -213,6 +209,8 @@ def uses_mutual_waits(scope: Scope) -> bool:
 
 def is_known(request: Request, scope: Scope) -> bool:
     """Returns whether the request has ever used all services, the region and the tag (R4)."""
+    if len(request.branches) <= BRANCHES_READ:
+        return _is_known_among(request.branches, scope)
 
     def includes(used: UsedNames) -> bool:
         return (
@@ -222,6 +220,22 @@ def is_known(request: Request, scope: Scope) -> bool:
         )
 
     return _is_used(request, includes)
+
+
+def _is_known_among(branches: list[Branch], scope: Scope) -> bool:
+    """Answers `is_known` for a short request, at a cost that does not depend on its regions."""
+    services, region = scope.services, scope.region
+    unseen = dict.fromkeys(services) if services else None
+    has_region, has_tag = not region, not scope.tag
+    for branch in branches:
+        if unseen:
+            unseen.pop(branch.service, None)
+        has_region = has_region or branch.slot_of(region) is not None
+        if not has_tag and branch.tag == scope.tag:
+            has_tag = not services or branch.service in services or ANY_SERVICE in services
+        if has_region and has_tag and not unseen:
+            break
+    return has_region and has_tag and not unseen
 
 
 def may_block(request: Request, scope: Scope) -> bool:
@@ -430,18 +444,32 @@ def list_requests(
     room = max(1, page_size)
     page: list[Request] = []
     examined = 0
-    for request in state.request_order.after(after):
+    for request_id in state.request_order.around(after):
+        stored = state.requests.stored(request_id) or ()
+        if isinstance(stored, Request):
+            sequence, count = stored.sequence, len(stored.branches)
+        else:
+            sequence, count = sequence_of(stored), len(templates_of(stored))
+        if sequence <= after:
+            continue
         if examined >= LISTED_BRANCHES_MAX:
             return page, after
-        examined += 1 + len(request.branches)
-        if (wanted is None or request_status(request) is wanted) and (
-            not service or uses_service(request, service)
-        ):
+        examined += 1 + count
+        if _is_wanted(stored, wanted, service):
             if len(page) == room:
                 return page, after
-            page.append(request)
-        after = request.sequence
+            page.append(state.requests[request_id])
+        after = sequence
     return page, None
+
+
+def _is_wanted(stored: Request | Packed, wanted: Status | None, service: Service) -> bool:
+    """Returns whether a list has a request. A packed one stays packed, which is much faster."""
+    if isinstance(stored, Request):
+        has_status = wanted is None or request_status(stored) is wanted
+        return has_status and (not service or uses_service(stored, service))
+    has_status = wanted is None or wanted is Status.CLOSED
+    return has_status and (not service or any(t.service == service for t in templates_of(stored)))
 
 
 def request_status(request: Request) -> Status:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rendezvous_raft.core import results as r
-from rendezvous_raft.core.commands import KEYED_ID_BYTES, Scope
+from rendezvous_raft.core.commands import KEYED_ID_BYTES, NewBranch, Scope
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answer, Page
 from rendezvous_raft.core.model import (
@@ -33,15 +33,7 @@ from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import ShardMap
-from rendezvous_raft.types import (
-    BranchKind,
-    Region,
-    RequestId,
-    Revision,
-    Service,
-    Tag,
-    Zone,
-)
+from rendezvous_raft.types import BranchKind, RequestId, Revision
 
 FORMAT_VERSION = 1
 ROW_LENGTH = 1_000
@@ -135,12 +127,7 @@ class _Parts:
             state.branch_sequence,
         ]
         self.numbers: Row = [[prefix, number] for prefix, number in state.numbers.items()]
-        self.requests = list(state.requests.values())
-        self.orders = (
-            ("settled", list(state.settled_order)),
-            ("open", list(state.open_order)),
-            ("overdue", list(state.overdue_order)),
-        )
+        self.requests = state.requests.copy()
         self.leases = [_lease_row(lease) for lease in state.leases.values()]
         self.members = [_member_row(member) for member in state.group_members.values()]
         self.expired_requests = list(state.expired_requests.pages)
@@ -287,11 +274,11 @@ def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
     yield parts.counters
     if parts.numbers:  # without numbered ids, the digest is that of versions that had none
         yield ["numbers", parts.numbers]
-    for request in parts.requests:
-        yield from _request_rows(request, changed)
-    for name, ids in parts.orders:
-        for start in range(0, len(ids), ROW_LENGTH):
-            yield [name, ids[start : start + ROW_LENGTH]]
+    for request_id in parts.requests:
+        yield from _request_rows(parts.requests[request_id], changed)
+    for name, ids in zip(("settled", "open", "overdue"), parts.requests.orders(), strict=True):
+        while some := list(itertools.islice(ids, ROW_LENGTH)):
+            yield [name, some]
     yield from parts.leases
     yield from parts.members
     for page in parts.expired_requests:
@@ -334,7 +321,14 @@ def _member_row(member: GroupMember) -> Row:
 
 def _request_rows(request: Request, changed: dict[int, _Before]) -> Iterator[Row]:
     """Yields a request as it was. Branches beyond the first thousand have rows of their own."""
-    before = changed.get(request.sequence) or _Before.of(request)
+    before = changed.get(request.sequence)
+    if before is None:
+        is_plain = not (request.is_revived or request.doubt or request.dependants)
+        if is_plain and len(request.branches) <= ROW_LENGTH:  # a fast path for most requests
+            fields = [request.request_id, request.at_ms, request.sequence, request.last_activity_ms]
+            yield ["request", *fields, [], [*map(_branch_fields, request.branches)]]
+            return
+        before = _Before.of(request)
     count, dependants = before.branch_count, before.dependants
     if dependants is None:
         dependants = _dependant_fields(request)
@@ -363,7 +357,7 @@ def _branch_fields(branch: Branch) -> Row:
         branch.branch_id,
         branch.service,
         branch.tag,
-        branch.kind.value,
+        branch.kind._value_,  # the property `value` is slow
         list(branch.regions),
         branch.zone,
         branch.parent_branch_id,
@@ -438,11 +432,11 @@ def _load_row_unchecked(state: State, row: Row) -> None:
         case "request":
             _load_request(state, fields)
         case "branches":
-            _load_branches(state, state.requests[fields[0]], fields[1])
+            _load_branches(state, state.request_to_change(fields[0]), fields[1])
         case "settled":
-            state.settled_order.update(dict.fromkeys(fields[0]))
+            _load_order(state.settled_order, state.settled_order, fields[0])
         case "open":
-            state.open_order.update(dict.fromkeys(fields[0]))
+            _load_order(state.open_order, state.open_order, fields[0])
         case "lease":
             lease_id, request_id, node, (services, *scope), expires_ms = fields
             lease_scope = Scope(tuple(services), *scope)
@@ -474,9 +468,9 @@ def _load_evidence(state: State, kind: object, fields: list[Any]) -> None:
     past = state.past
     match kind:
         case "overdue":
-            state.overdue_order.update(dict.fromkeys(fields[0]))
+            _load_order(state.open_order, state.overdue_order, fields[0])
         case "revived":
-            request = state.requests[fields[0]]
+            request = state.request_to_change(fields[0])
             request.is_revived, request.doubt = fields[1:]
         case "announced":
             for region in fields[1]:
@@ -522,40 +516,42 @@ def _load_sharding(state: State, kind: object, fields: list[Any]) -> None:
 def _load_request(state: State, fields: list) -> None:  # type: ignore[type-arg]
     request_id, at_ms, sequence, last_activity_ms, edges, branches = fields
     request = Request(request_id, at_ms, sequence, last_activity_ms)
-    request.dependants = {parent: dict.fromkeys(children) for parent, children in edges}
+    if edges:
+        request.dependants = {parent: dict.fromkeys(children) for parent, children in edges}
     state.add_request(request)
     _load_branches(state, request, branches)
 
 
 def _load_branches(state: State, request: Request, branches: list[list[Any]]) -> None:
-    for plain in branches:
-        state.add_branch(request, _load_branch(request.request_id, plain))
+    for fields in branches:
+        _load_branch(state, request, fields)
+    state.move_to_end(request)  # a later row has its place
 
 
-def _load_branch(request_id: RequestId, fields: list) -> Branch:  # type: ignore[type-arg]
+def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
     branch_id, service, tag, kind, regions, *middle, open_mask, closed_at_ms = fields[:14]
-    writer, *ended_by = map(sys.intern, fields[14:] or [""])
+    writer, *ended_by = fields[14:] or [""]
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
-    # Many branches share the same names. Interning keeps each name in memory once.
-    return Branch(
-        branch_id=branch_id,
-        request_id=request_id,
-        service=Service(sys.intern(service)),
-        tag=Tag(sys.intern(tag)),
-        kind=BranchKind(kind),
-        regions=tuple(Region(sys.intern(region)) for region in regions),
-        zone=Zone(sys.intern(zone)),
-        parent_branch_id=parent,
-        monitored=monitored,
-        locator=locator,
-        at_ms=at_ms,
-        revision=revision,
-        sequence=sequence,
-        open_mask=int.from_bytes(open_mask, "big"),
-        closed_at_ms=closed_at_ms and list(closed_at_ms),
-        writer=writer,
-        ended_by=tuple(ended_by),
-    )
+    content = BranchKind(kind), tuple(regions), zone, parent, monitored, locator
+    new = NewBranch(branch_id, service, tag, *content)
+    branch = state.add_branch(request, new, writer, at_ms, revision, sequence)
+    branch.open_mask = int.from_bytes(open_mask, "big")
+    branch.closed_at_ms = closed_at_ms and list(closed_at_ms)
+    if ended_by:
+        branch.ended_by = tuple(map(sys.intern, ended_by))
+    if not branch.open_mask:
+        del request.open_branches[branch_id]
+        if not request.open_branches:
+            request.open_branches.clear()  # frees its table
+
+
+def _load_order(
+    source: dict[RequestId, Any], order: dict[RequestId, Any], request_ids: list[RequestId]
+) -> None:
+    """Moves requests to the end of an order. If one is missing, the digest will not match."""
+    for request_id in request_ids:
+        if request_id in source:
+            order[request_id] = source.pop(request_id)
 
 
 def _load_result(fields: list) -> Result:  # type: ignore[type-arg]
@@ -577,7 +573,8 @@ def _load_result(fields: list) -> Result:  # type: ignore[type-arg]
 
 def _derive(state: State) -> None:
     """Builds the lists and counts of the open branches."""
-    still_open = [b for request in state.requests.values() for b in request.open_branches.values()]
+    requests = itertools.chain(state.open_order.values(), state.overdue_order.values())
+    still_open = [branch for request in requests for branch in request.open_branches.values()]
     for branch in sorted(still_open, key=lambda branch: branch.sequence):
         state.add_open(branch)
-        state.count_regions(branch.open_regions(), 1)
+        state.count_regions(branch, branch.open_regions(), 1)

@@ -46,7 +46,7 @@ def swap(order: dict[RequestId, None]) -> None:
 
 
 def add_order(state: State) -> None:
-    state.settled_order[R1] = None
+    state.settled_order[R1] = state.open_order[R1]
 
 
 def drop_order(state: State) -> None:
@@ -54,8 +54,7 @@ def drop_order(state: State) -> None:
 
 
 def wrong_order(state: State) -> None:
-    del state.open_order[R1]
-    state.settled_order[R1] = None
+    state.settled_order[R1] = state.open_order.pop(R1)
 
 
 def future(state: State) -> None:
@@ -84,7 +83,7 @@ def regions(state: State) -> None:
 
 
 def index(state: State) -> None:
-    del state.branches[B1]
+    del state.branch_index[B1]
 
 
 def queue(state: State) -> None:
@@ -122,11 +121,23 @@ def empty_group(state: State) -> None:
 
 
 def ghost(state: State) -> None:
-    state.open_order[RequestId("ghost")] = None
+    state.open_order[RequestId("ghost")] = state.open_order[R1]
 
 
 def risen(state: State) -> None:
-    state.requests[GONE] = state.requests[R1]
+    state.expired_requests.add((R1,), 9)
+
+
+def template(state: State) -> None:
+    state.branches[B1].template.branches += 1
+
+
+def region_set(state: State) -> None:
+    state.branches[B1].template.region_set.templates += 1
+
+
+def saved(state: State) -> None:
+    state.bytes_saved += 1
 
 
 def risen_branch(state: State) -> None:
@@ -154,8 +165,11 @@ def risen_branch(state: State) -> None:
         (members, "the indexes of group members differ"),
         (other_group, "the indexes of group members differ"),
         (empty_group, "a group without members is kept"),
-        (ghost, "an order names a request that is not there"),
-        (risen, "gone is both alive and expired"),
+        (ghost, "the order of requests differs from the requests"),
+        (risen, "r1 is both alive and expired"),
+        (template, "the templates differ from the branches"),
+        (region_set, "the combinations of regions differ from the branches"),
+        (saved, "the estimated memory differs from the requests"),
         (risen_branch, "b1 is both alive and expired"),
     ],
 )

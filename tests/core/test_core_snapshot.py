@@ -99,7 +99,7 @@ def test_every_kind_of_row_is_there_and_plain(log: Log) -> None:
 def test_long_orders_are_cut_into_short_rows() -> None:
     log = Log()
     for number in range(snapshot.ROW_LENGTH + 1):
-        log.machine.state.settled_order[RequestId(f"x{number}")] = None
+        log.register(f"x{number}")
     cut: list[Any] = [row[1] for row in rows(log.machine.state) if row[0] == "settled"]
     assert [len(ids) for ids in cut] == [snapshot.ROW_LENGTH, 1]
 

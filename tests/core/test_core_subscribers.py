@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from core_builders import Log, branch
 
-from rendezvous_raft.core import model, queries
+from rendezvous_raft.core import queries, sequences
 from rendezvous_raft.core.model import Request
 from rendezvous_raft.types import Region, Service, Status
 
@@ -85,7 +85,7 @@ def test_open_branches_are_read_part_by_part_while_others_come_and_go(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # semantics: U1, U2
-    monkeypatch.setattr(model, "BLOCK_LEN", 8)
+    monkeypatch.setattr(sequences, "BLOCK_LEN", 8)
     log = Log()
     names = [f"b{number:04}" for number in range(60)]
     for number, name in enumerate(names):
@@ -186,7 +186,7 @@ def test_a_page_looks_at_no_more_requests_than_one_page_may(
 ) -> None:
     """Neither the requests before it nor those that the filter leaves out make a page expensive."""
     # semantics: Q1, Q1.1
-    monkeypatch.setattr(model, "BLOCK_LEN", 8)
+    monkeypatch.setattr(sequences, "ID_BLOCK_LEN", 8)
     log = Log()
     for number in range(60):
         log.register(f"r{number}")

@@ -1,0 +1,224 @@
+"""A request, its branches, and what similar branches share. `model.State` indexes them.
+
+An application registers the same few kinds of branches again and again. So whatever follows from
+the names and regions of a branch is worked out once, in a `Template`, and the regions themselves
+are stored once, in a `RegionSet`. A branch adds one bit for each region.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from struct import Struct
+from types import MappingProxyType
+from typing import TypeAlias
+
+from rendezvous_raft.core.commands import Close, NewBranch
+from rendezvous_raft.types import (
+    BranchId,
+    BranchKind,
+    Region,
+    RequestId,
+    Revision,
+    Service,
+    Tag,
+    Zone,
+)
+
+NO_DEPENDANTS: Mapping[Service, dict[Service, None]] = MappingProxyType({})
+"""Most requests have no dependants, and share this."""
+
+_GLOBAL = BranchKind.GLOBAL  # reading a member from its enum is slow in Python 3.11
+
+
+@dataclass(slots=True, eq=False)
+class RegionSet:
+    """A combination of regions. It compares by identity, so a look-up does not read its regions."""
+
+    regions: tuple[Region, ...]
+    """Sorted."""
+    numbers: Struct
+    """The layout of the numbers of a packed branch, which has a time for each region."""
+    templates: int = 0
+    """How many templates of the state have it."""
+
+
+TemplateKey: TypeAlias = tuple[Service, Tag, Zone, str, RegionSet, bool, str]
+"""Service, tag, zone, the value of the kind, regions, whether monitored, and the writer."""
+
+
+@dataclass(slots=True, eq=False)
+class Template:
+    """What all branches with the same key have in common. Only `branches` ever changes."""
+
+    key: TemplateKey
+    service: Service
+    tag: Tag
+    zone: Zone
+    kind: BranchKind
+    region_set: RegionSet
+    monitored: bool
+    writer: str
+    locator: bytes
+    """That of the first branch. Later branches share it if theirs is equal."""
+    is_listed: bool
+    """Whether subscribers get the branches."""
+    full_mask: int
+    """The mask of a branch that is open everywhere."""
+    branch_bytes: int
+    """The estimated memory of a branch, without its ids and its locator."""
+    branches: int = 0
+    """How many branches of the state have it."""
+
+
+@dataclass(slots=True, eq=False)
+class Branch:
+    """One write of a request, which becomes visible region by region."""
+
+    branch_id: BranchId
+    request_id: RequestId
+    service: Service
+    tag: Tag
+    kind: BranchKind
+    regions: tuple[Region, ...]
+    """Sorted. Empty unless the kind is REGIONAL."""
+    zone: Zone
+    parent_branch_id: BranchId
+    monitored: bool
+    locator: bytes
+    at_ms: int
+    """The proposer's wall clock."""
+    revision: Revision
+    """The revision of the registration."""
+    sequence: int
+    """Position in the registration order of the whole cluster."""
+    template: Template
+    """What it shares with similar branches. The fields above repeat that, to be read fast."""
+    open_mask: int
+    """Bit i is set while `regions[i]` is open; bit 0 stands for a global or regionless branch."""
+    closed_at_ms: list[int | None] | None = None
+    """When each region was closed, in the order of `regions`. None until the first close."""
+    writer: str = ""
+    """Who registered it. Empty if the cluster did not know, and then any client may withdraw it."""
+    ended_by: tuple[str, ...] = ()
+    """Who has closed it in some region, apart from its monitors."""
+
+    @property
+    def slots(self) -> int:
+        """The number of bits that the mask uses."""
+        return len(self.regions) or 1
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether subscribers get the branch."""
+        return self.template.is_listed
+
+    def is_open_in(self, region: Region) -> bool:
+        """Returns whether the branch is open in a region, or in any region for `""` (S3).
+
+        A global branch is open in every region until it is closed.
+        """
+        if not self.open_mask:
+            return False
+        if not region or self.kind is _GLOBAL:
+            return True
+        slot = self.slot_of(region)
+        return slot is not None and bool(self.open_mask >> slot & 1)
+
+    def slot_of(self, region: Region) -> int | None:
+        """Returns the position of a region in `regions`, or None if the branch does not have it."""
+        regions = self.regions
+        slot = bisect_left(regions, region)
+        return slot if slot < len(regions) and regions[slot] == region else None
+
+    def open_regions(self) -> tuple[Region, ...]:
+        """Returns the regions where it is open. Empty for a global or regionless branch."""
+        if self.closed_at_ms is None:
+            return self.regions
+        return tuple(r for i, r in enumerate(self.regions) if self.open_mask >> i & 1)
+
+    def close(self, bits: int, at_ms: int) -> tuple[Region, ...]:
+        """Clears these bits, which must be set, and returns their regions."""
+        self.open_mask ^= bits
+        regions, times = self.regions, self.closed_at_ms
+        if times is None:
+            slots = len(regions) or 1
+            if bits == self.template.full_mask:  # a fast path for closing everything at once
+                self.closed_at_ms = [at_ms] * slots
+                return regions
+            times = self.closed_at_ms = [None] * slots
+        slot = bits.bit_length() - 1
+        if bits == 1 << slot:  # and one for a monitor, which closes a single region
+            times[slot] = at_ms
+            return regions[slot : slot + 1]
+        closed: list[Region] = []
+        while bits:
+            slot = (bits & -bits).bit_length() - 1  # the lowest bit
+            bits &= bits - 1
+            times[slot] = at_ms
+            closed.append(regions[slot])
+        return tuple(closed)
+
+    def has_content_of(self, new: NewBranch) -> bool:
+        """Returns whether a registration has the same content as this branch (semantics G2)."""
+        return (
+            self.service == new.service
+            and self.tag == new.tag
+            and self.kind is new.kind
+            and self.regions == new.regions
+            and self.zone == new.zone
+            and self.parent_branch_id == new.parent_branch_id
+            and self.monitored == new.monitored
+            and self.locator == new.locator
+        )
+
+    def bits_of(self, close: Close) -> int:
+        """Returns the bits of the mask that a close refers to, or 0 for an unknown region (W4)."""
+        if close.all_regions:
+            return self.template.full_mask
+        region, regions = close.region, self.regions
+        if not region:
+            return 1 if self.kind is _GLOBAL else 0
+        slot = bisect_left(regions, region)
+        return 1 << slot if slot < len(regions) and regions[slot] == region else 0
+
+
+@dataclass(slots=True, eq=False)
+class UsedNames:
+    """The names that the first branches of a request use. Queries read more branches as needed."""
+
+    branches_read: int = 0
+    services: dict[Service, None] = field(default_factory=dict)
+    regions: dict[Region, None] = field(default_factory=dict)
+    """With `ALL_REGIONS` if there is a global branch."""
+    tags: dict[tuple[Service, Tag], None] = field(default_factory=dict)
+    """Each tag with its service, and also with `""`."""
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """One end-to-end unit of work. It is settled while `open_branches` is empty."""
+
+    request_id: RequestId
+    at_ms: int
+    sequence: int
+    """Position in the registration order of the whole cluster."""
+    last_activity_ms: int
+    """The cluster time of the last change."""
+    branches: list[Branch] = field(default_factory=list)
+    open_branches: dict[BranchId, Branch] = field(default_factory=dict)
+    dependants: Mapping[Service, dict[Service, None]] = field(default_factory=lambda: NO_DEPENDANTS)
+    """For each service, the services that registered a branch under one of its branches."""
+    used: UsedNames | None = None
+    """Kept only for a request with many branches."""
+    is_revived: bool = False
+    """Whether earlier branches have expired, so that `dependants` may be incomplete."""
+    doubt: str = ""
+    """An `evidence.Doubt`, if one of those branches may have been open."""
+
+    def add_dependant(self, parent: Service, child: Service) -> None:
+        """Records that a service registered a branch under one of another (semantics 3.1)."""
+        if not isinstance(self.dependants, dict):
+            self.dependants = {}
+        self.dependants.setdefault(parent, {})[child] = None
