@@ -159,9 +159,8 @@ async def test_closes_of_an_expired_request_say_so(bench: NodeBench) -> None:
     # semantics: W5, G5, G5.1
     bench.opened(branch("b1", "eu"))
     state = bench.engine.state.state
-    request = state.requests.pop(next(iter(state.requests)))
-    assert request.request_id == "r1"
-    state.branches.clear()
+    (request,) = state.requests.values()
+    state.drop_request(request)
     state.expired_branches.add((request.branches[0].branch_id,), state.time_ms)
     assert await bench.close_all(close("b1", "eu"), await_s=5) == ["request_expired"]
     assert now_s() == 1_000
