@@ -55,7 +55,7 @@ def limit_exceeded(
     state: State, limits: StateLimits, request: Request | None, fresh: list[NewBranch]
 ) -> str:
     """Returns the name of the limit that these new branches would exceed, or `""`."""
-    if request is None and len(state.requests) >= limits.requests_open_max:
+    if request is None and state.request_count >= limits.requests_open_max:
         return "requests_open_max"
     held = len(request.branches) if request else 0
     if held + len(fresh) > limits.branches_per_request_max:

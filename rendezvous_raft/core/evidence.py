@@ -48,9 +48,9 @@ def doubt_about_absent(state: State, request_id: RequestId) -> Doubt | None:
     past = state.past
     if past is None:
         return None
-    if request_id in past.lost:
+    if past.lost.pages and request_id in past.lost:
         return Doubt.EVICTED
-    if request_id in past.unjudged:
+    if past.unjudged.pages and request_id in past.unjudged:
         return Doubt.FORGOTTEN
     # A range says nothing here about chosen ids: it would contain every new one, too.
     time_ms = past.lost_range.last_ms and time_in(request_id)

@@ -221,9 +221,9 @@ class StateMachine:
         created = request_id not in self.state.requests
         events: tuple[Event, ...] = ()
         if created:
-            if len(self.state.requests) >= self.limits.requests_open_max:
+            if self.state.request_count >= self.limits.requests_open_max:
                 return Rejected(Reason.LIMIT, "requests_open_max"), ()
-            self._touch(self._add_request(request_id, command.at_ms, is_expired=False))
+            self.state.add_settled(self._add_request(request_id, command.at_ms, is_expired=False))
             events = (RequestOpened(request_id),)
         return RequestRegistered(request_id, created), events
 
@@ -263,12 +263,17 @@ class StateMachine:
         elif fresh:
             request, events = state.request_to_change(request_id), []
             self._before_change(request, None)
+            state.leave_order(request)
+            request.last_activity_ms = state.time_ms
         else:
             return BranchesRegistered(request_id, branch_ids, already_existed=True), ()
+        if fresh:
+            state.open_order[request.request_id] = request
+        else:
+            state.add_settled(request)
         opened: list[BranchOpened] = []
         for new in fresh:
             opened.append(self._add_branch(request, new, at_ms, writer))  # noqa: PERF401
-        self._touch(request)
         events += self._after_look_ups(opened) if state.look_ups else opened
         return BranchesRegistered(request_id, branch_ids, not fresh), tuple(events)
 
@@ -306,8 +311,7 @@ class StateMachine:
         branch = state.add_branch(request, new, writer, at_ms, state.revision, sequence)
         if new.parent_branch_id:
             state.link_to_parent(request, branch)
-        state.add_open(branch)
-        state.count_regions(branch, branch.regions, 1)
+        state.add_open(branch, branch.template.region_set)
         return BranchOpened(
             request.request_id,
             new.branch_id,
@@ -320,14 +324,6 @@ class StateMachine:
             at_ms,
             state.revision,
         )
-
-    def _touch(self, request: Request) -> None:
-        """Records that a request changed now, and moves it to the end of its order.
-
-        Call it after the change, because the state may pack a settled request.
-        """
-        request.last_activity_ms = self.state.time_ms
-        self.state.move_to_end(request)
 
     # Closes
 
@@ -360,7 +356,7 @@ class StateMachine:
         if not bits:
             return CloseOutcome.ALREADY_CLOSED
         request_id = branch.request_id
-        request = state.open_order.get(request_id) or state.overdue_order[request_id]
+        request = state.open_order.pop(request_id, None) or state.overdue_order.pop(request_id)
         if self.watchers:
             self._before_change(request, branch)
         regions = branch.close(bits, at_ms)
@@ -383,11 +379,12 @@ class StateMachine:
         if not branch.open_mask:
             state.remove_open(branch)
             del request.open_branches[branch_id]
-            if not request.open_branches:
-                request.open_branches.clear()  # frees its table
-                events.append(RequestSettled(request_id))
         request.last_activity_ms = state.time_ms
-        state.move_to_end(request)
+        if request.open_branches:
+            state.open_order[request_id] = request
+        else:
+            state.add_settled(request)
+            events.append(RequestSettled(request_id))
         return _CLOSED
 
     # Look-ups of branches that are not registered
@@ -630,7 +627,9 @@ class StateMachine:
                 state.past.lost.add([request.request_id for request in lost], now_ms)
                 state.past.losses.append(Expiry(now_ms, evidence.range_of(lost, lead_ms)))
         return tuple(
-            RequestExpired(r.request_id, settled=not r.open_branches, branches=lost_branches(r))
+            RequestExpired(
+                r.request_id, not r.open_branches, lost_branches(r) if r.open_branches else ()
+            )
             for r in requests
         )
 
@@ -793,7 +792,8 @@ class StateMachine:
             else:
                 state.remove_open(branch)
                 del request.open_branches[branch.branch_id]
-        self._touch(request)
+        request.last_activity_ms = state.time_ms
+        state.move_to_end(request)
         return events
 
     # Versions

@@ -157,6 +157,8 @@ class State:
     """The ids of all requests, for reading them page by page."""
     requests: Requests = field(init=False)
     """The requests of all three orders, for reading. To change one, use `request_to_change`."""
+    request_count: int = 0
+    """`len(requests)`, but faster."""
     branch_index: dict[BranchId, Branch | RequestId] = field(default_factory=dict)
     """Each branch, or the id of its request if that is packed."""
     branches: Branches = field(init=False)
@@ -243,7 +245,8 @@ class State:
         )
 
     def add_request(self, request: Request) -> None:
-        """Adds a request without branches. The caller then calls `move_to_end`."""
+        """Adds a request without branches. The caller puts it into one of the orders."""
+        self.request_count += 1
         self.request_order.add(request)
         self.bytes_of_requests += REQUEST_BYTES
 
@@ -260,30 +263,40 @@ class State:
         self.bytes_saved -= bytes_saved_by_packing(request)
         return request
 
-    def move_to_end(self, request: Request) -> None:
-        """Puts a request at the end of the settled or the open order, wherever it was."""
+    def leave_order(self, request: Request) -> None:
+        """Removes a request from the order that it is in, if any."""
         request_id = request.request_id
         if not (self.open_order.pop(request_id, None) or self.settled_order.pop(request_id, None)):
             self.overdue_order.pop(request_id, None)
-        if request.open_branches:
-            self.open_order[request_id] = request
-            return
-        self.settled_order[request_id] = request
-        # One is packed for each that settles, so no command has to pack many.
-        to_pack = self._to_pack
-        to_pack.append(request_id)
-        if len(to_pack) > UNPACKED_MAX:
-            self._pack(to_pack.popleft())
 
-    def _pack(self, request_id: RequestId) -> None:
-        request = self.settled_order.get(request_id)
-        if type(request) is not Request or len(request.branches) > PACKED_BRANCHES_MAX:
+    def move_to_end(self, request: Request) -> None:
+        """Puts a request at the end of the settled or the open order, wherever it was."""
+        self.leave_order(request)
+        if request.open_branches:
+            self.open_order[request.request_id] = request
+        else:
+            self.add_settled(request)
+
+    def add_settled(self, request: Request) -> None:
+        """Puts a request that is in no order at the end of the settled ones. Change it no more.
+
+        This packs one earlier request, so that no command has to pack many.
+        """
+        request.open_branches.clear()  # frees its table
+        settled, to_pack = self.settled_order, self._to_pack
+        settled[request.request_id] = request
+        to_pack.append(request.request_id)
+        if len(to_pack) <= UNPACKED_MAX:
             return
-        if packed := pack(request):
-            self.settled_order[request_id] = packed
-            for branch in request.branches:
+        request_id = to_pack.popleft()
+        earlier = settled.get(request_id)
+        if type(earlier) is not Request or len(earlier.branches) > PACKED_BRANCHES_MAX:
+            return
+        if packed := pack(earlier):
+            settled[request_id] = packed
+            for branch in earlier.branches:
                 self.branch_index[branch.branch_id] = request_id
-            self.bytes_saved += bytes_saved_by_packing(request)
+            self.bytes_saved += bytes_saved_by_packing(earlier)
 
     def add_branch(
         self,
@@ -378,9 +391,13 @@ class State:
             elif parent.service != branch.service:
                 request.add_dependant(parent.service, branch.service)
 
-    def add_open(self, branch: Branch) -> None:
-        """Counts an open branch, and adds it to the queue of its service if it is monitored."""
+    def add_open(self, branch: Branch, regions: RegionSet | tuple[Region, ...]) -> None:
+        """Counts a branch that is open in these regions, and queues it if it is monitored."""
         self.branches_open += 1
+        if regions in self._uncounted:
+            self._uncounted[regions] += 1
+        else:
+            self._begin_count(regions, 1)
         if branch.template.is_listed:
             queue = self.queues.get(branch.service)
             if queue is None:
@@ -388,7 +405,7 @@ class State:
             queue.add(branch)
 
     def remove_open(self, branch: Branch) -> None:
-        """Undoes `add_open`."""
+        """Undoes `add_open`, but for the counts of regions, which change close by close."""
         self.branches_open -= 1
         if branch.template.is_listed and self.queues[branch.service].remove(branch):
             del self.queues[branch.service]
@@ -403,9 +420,12 @@ class State:
         if key in uncounted:
             uncounted[key] += step
         else:
-            uncounted[key] = step
-            if len(uncounted) > UNCOUNTED_MAX:
-                self._count_uncounted()
+            self._begin_count(key, step)
+
+    def _begin_count(self, regions: RegionSet | tuple[Region, ...], step: int) -> None:
+        self._uncounted[regions] = step
+        if len(self._uncounted) > UNCOUNTED_MAX:
+            self._count_uncounted()
 
     def _count_uncounted(self) -> None:
         counts = self._open_by_region
@@ -434,6 +454,7 @@ class State:
             for lease in list(self.leases_by_request[request_id].values()):
                 self.drop_lease(lease)
         self.request_order.remove(request)
+        self.request_count -= 1
         self.bytes_of_requests -= REQUEST_BYTES
         if request.open_branches:
             if not self.open_order.pop(request_id, None):

@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import NamedTuple
 
 from rendezvous_raft.core.memory import ExpiredIds
@@ -48,6 +49,7 @@ def split_branch_id(branch_id: str) -> tuple[str, int]:
     return (branch_id[:-ULID_LEN], time_ms) if time_ms else ("", 0)
 
 
+@lru_cache(maxsize=1_024)  # expiry asks for each branch
 def prefix_of(service: str) -> str:
     """Returns how the SDK begins the branch ids of a service. It is part of the format."""
     return _NOT_IN_IDS.sub("_", service)[: ID_BYTES_MAX - ULID_LEN - 1] + "-"

@@ -39,6 +39,8 @@ FORMAT_VERSION = 1
 ROW_LENGTH = 1_000
 """The most ids or branches in one row."""
 
+_KINDS = {kind.value: kind for kind in BranchKind}
+
 Row = list[object]
 """One row of a snapshot: its kind, followed by its fields."""
 
@@ -532,7 +534,7 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
     branch_id, service, tag, kind, regions, *middle, open_mask, closed_at_ms = fields[:14]
     writer, *ended_by = fields[14:] or [""]
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
-    content = BranchKind(kind), tuple(regions), zone, parent, monitored, locator
+    content = _KINDS[kind], tuple(regions), zone, parent, monitored, locator
     new = NewBranch(branch_id, service, tag, *content)
     branch = state.add_branch(request, new, writer, at_ms, revision, sequence)
     branch.open_mask = int.from_bytes(open_mask, "big")
@@ -541,8 +543,6 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
         branch.ended_by = tuple(map(sys.intern, ended_by))
     if not branch.open_mask:
         del request.open_branches[branch_id]
-        if not request.open_branches:
-            request.open_branches.clear()  # frees its table
 
 
 def _load_order(
@@ -576,5 +576,5 @@ def _derive(state: State) -> None:
     requests = itertools.chain(state.open_order.values(), state.overdue_order.values())
     still_open = [branch for request in requests for branch in request.open_branches.values()]
     for branch in sorted(still_open, key=lambda branch: branch.sequence):
-        state.add_open(branch)
-        state.count_regions(branch, branch.open_regions(), 1)
+        is_whole = branch.closed_at_ms is None
+        state.add_open(branch, branch.template.region_set if is_whole else branch.open_regions())
