@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, Result
@@ -127,21 +127,23 @@ class Answers:
     def __init__(self) -> None:
         self.entries: deque[Answer] = deque()
         """Oldest first."""
+        self._sizes: deque[int] = deque()
+        """The estimated memory of each entry."""
         self._by_id: dict[CommandId, Answer] = {}
+        self.get: Callable[[CommandId], Answer | None] = self._by_id.get
+        """Returns the newest answer to a command, or None if it was forgotten."""
         self.size_bytes = 0
         """The estimated memory."""
 
     def __len__(self) -> int:
         return len(self.entries)
 
-    def get(self, command_id: CommandId) -> Answer | None:
-        """Returns the newest answer to a command, or None if it was forgotten."""
-        return self._by_id.get(command_id)
-
     def add(self, answer: Answer) -> None:
         """Adds the newest answer."""
+        size_bytes = _bytes_of(answer.result)
+        self.size_bytes += size_bytes
+        self._sizes.append(size_bytes)
         self.entries.append(answer)
-        self.size_bytes += _bytes_of(answer)
         self._by_id[answer.command_id] = answer
 
     def has_from(self, before_ms: int) -> bool:
@@ -154,13 +156,12 @@ class Answers:
         while count_max and entries and entries[0].time_ms <= before_ms:
             count_max -= 1
             answer = entries.popleft()
-            self.size_bytes -= _bytes_of(answer)
+            self.size_bytes -= self._sizes.popleft()
             if self._by_id[answer.command_id] is answer:
                 del self._by_id[answer.command_id]
 
 
-def _bytes_of(answer: Answer) -> int:
-    result = answer.result
+def _bytes_of(result: Result) -> int:
     if isinstance(result, BranchesRegistered):
         return 400 + 100 * len(result.branch_ids)
     return 400 + 8 * len(result.outcomes) if isinstance(result, BranchesClosed) else 400

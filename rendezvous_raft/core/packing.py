@@ -131,6 +131,16 @@ def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int
     )
 
 
+def plain_numbers_of(packed: Packed) -> list[int] | None:
+    """Returns the numbers of the request and of each branch in turn, or None if it has rarities."""
+    return memoryview(packed[0]).cast("q").tolist() if len(packed) % 2 else None
+
+
+def branch_ids_of(packed: Packed) -> tuple[BranchId, ...]:
+    """Returns the id of each branch of a packed request."""
+    return packed[1:-1:2]
+
+
 def sequence_of(packed: Packed) -> int:
     """Returns `Request.sequence` of a packed request."""
     sequence: int = _HEAD.unpack_from(packed[0])[1]

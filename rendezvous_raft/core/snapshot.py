@@ -28,6 +28,7 @@ from rendezvous_raft.core.model import (
     State,
     WaitLease,
 )
+from rendezvous_raft.core.packing import Packed, branch_ids_of, plain_numbers_of, templates_of
 from rendezvous_raft.core.past import Expiry, IdRange, Past
 from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
@@ -277,7 +278,11 @@ def _content(parts: _Parts, changed: dict[int, _Before]) -> Iterator[Row]:
     if parts.numbers:  # without numbered ids, the digest is that of versions that had none
         yield ["numbers", parts.numbers]
     for request_id in parts.requests:
-        yield from _request_rows(parts.requests[request_id], changed)
+        stored = parts.requests.stored(request_id)
+        if isinstance(stored, tuple) and (row := _packed_row(request_id, stored)):
+            yield row
+        else:
+            yield from _request_rows(parts.requests[request_id], changed)
     for name, ids in zip(("settled", "open", "overdue"), parts.requests.orders(), strict=True):
         while some := list(itertools.islice(ids, ROW_LENGTH)):
             yield [name, some]
@@ -319,6 +324,42 @@ def _lease_row(lease: WaitLease) -> Row:
 def _member_row(member: GroupMember) -> Row:
     tags = list(member.tags)
     return ["member", member.subscriber_id, *member.key, tags, member.node, member.expires_ms]
+
+
+def _packed_row(request_id: RequestId, packed: Packed) -> Row | None:
+    """Returns what `_request_rows` yields for a packed request, or None if it has rarities.
+
+    Most requests of a snapshot come this way, which builds no request and no branch.
+    """
+    numbers = plain_numbers_of(packed)
+    if numbers is None:
+        return None
+    branches: list[Row] = []
+    start = 3
+    for branch_id, template in zip(branch_ids_of(packed), templates_of(packed), strict=True):
+        regions = template.region_set.regions
+        slots = len(regions) or 1
+        fields: Row = [
+            branch_id,
+            template.service,
+            template.tag,
+            template.kind._value_,
+            [*regions],
+            template.zone,
+            "",
+            template.monitored,
+            template.locator,
+            numbers[start],
+            numbers[start + 1],
+            numbers[start + 2],
+            bytes((slots + 7) // 8),
+            numbers[start + 3 : start + 3 + slots],
+        ]
+        if template.writer:
+            fields.append(template.writer)
+        branches.append(fields)
+        start += 3 + slots
+    return ["request", request_id, numbers[0], numbers[1], numbers[2], [], branches]
 
 
 def _request_rows(request: Request, changed: dict[int, _Before]) -> Iterator[Row]:
