@@ -38,7 +38,9 @@ def _check_tables(state: State) -> list[str]:
         return broken
     requests = list(state.requests.values())
     sequences = [request.sequence for request in requests]
-    if not len(requests) == len(state.requests) == state.request_count or sequences != sorted(sequences):
+    if not len(requests) == len(state.requests) == state.request_count or sequences != sorted(
+        sequences
+    ):
         broken.append("the order of requests differs from the requests")
     index: dict[BranchId, Branch | RequestId] = {}
     for request_id, request in zip(state.requests, requests, strict=True):

@@ -14,9 +14,10 @@ from rendezvous_raft.core import evidence, invariants, snapshot
 from rendezvous_raft.core.machine import StateMachine
 
 
-@pytest.mark.parametrize("upgrade_at", [0, 15])
-def test_the_machine_remembers_what_the_model_does(seed, upgrade_at):
+@pytest.mark.parametrize(("upgrade_at", "unpacked_max"), [(0, 0), (15, 2)])
+def test_the_machine_remembers_what_the_model_does(seed, upgrade_at, unpacked_max, monkeypatch):
     # semantics: T2, T3, T4, T5, T6, T7, N1
+    monkeypatch.setattr("rendezvous_raft.core.model.UNPACKED_MAX", unpacked_max)
     rng = random.Random(seed)
     for _ in range(40):
         machine, reference, lines = StateMachine(), Reference(), []

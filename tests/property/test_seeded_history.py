@@ -16,6 +16,7 @@ from test_machine_against_model import MachineAgainstModel
 from chaos.semantics.lines import line_of
 from chaos.semantics.reference import Reference
 from chaos.semantics.scenario import Disagreement
+from rendezvous_raft.core import model
 from rendezvous_raft.core.invariants import History, check_basic, check_delta
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import BranchesClosed, CloseOutcome, Reason, Rejected
@@ -38,6 +39,12 @@ def test_the_hash_seed_decides_nothing(seed: int) -> None:
     ]
     assert printed[0] == printed[1] == fingerprint(seed, LENGTH), f"history of seed {seed}"
     assert printed[0].startswith(f"{LENGTH} ")
+
+
+def test_packing_decides_nothing(seed: int, monkeypatch) -> None:
+    unpacked = fingerprint(seed, LENGTH)
+    monkeypatch.setattr(model, "UNPACKED_MAX", 0)
+    assert fingerprint(seed, LENGTH) == unpacked, f"history of seed {seed}"
 
 
 def test_a_long_history_agrees_with_the_model(seed: int) -> None:

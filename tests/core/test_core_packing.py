@@ -1,0 +1,151 @@
+"""Settled requests are packed, and nobody outside the state can tell."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+
+import pytest
+from core_builders import FOREVER_MS, Log, branch
+
+from rendezvous_raft.core import model, queries, snapshot
+from rendezvous_raft.core.commands import Close, CloseBranches, RegisterBranches
+from rendezvous_raft.core.invariants import check_basic
+from rendezvous_raft.core.results import CloseOutcome, Reason
+from rendezvous_raft.types import Status
+
+MANY = [f"region-{number}" for number in range(100)]
+CONTENTS = {
+    "no branch": [],
+    "two regions": [branch("a", "eu", "us", tag="t")],
+    "global": [branch("a")],
+    "mixed": [branch("a", *MANY), branch("b", zone="z"), branch("c", "eu", service="other")],
+    "parent": [branch("a", "eu"), branch("b", "eu", "us", service="other", parent="a")],
+    "locators": [replace(branch(name, "eu"), locator=name.encode()) for name in "ab"],
+}
+
+
+@pytest.fixture(autouse=True)
+def _packs_at_once(monkeypatch):
+    monkeypatch.setattr(model, "UNPACKED_MAX", 0)
+
+
+def settled(branches, *, writer="", closer="", at_ms=7):
+    """Returns a log whose request r1 has these branches, each region closed at another time."""
+    log = Log()
+    log.pulse(3)
+    log.apply(RegisterBranches(log.command_id(), "r1", tuple(branches), at_ms, writer))
+    closes = [Close(new.branch_id, region) for new in branches for region in new.regions or [""]]
+    for number, close in enumerate(closes):
+        log.machine.apply(CloseBranches(b"close %d" % number, (close,), 100 + number, closer))
+    return log
+
+
+def is_packed(log):
+    return isinstance(log.machine.state.settled_order.get("r1"), tuple)
+
+
+def content_of(one):
+    return {
+        f.name: getattr(one, f.name) for f in fields(one) if f.name not in ("template", "branches")
+    }
+
+
+def all_that_shows(log):
+    state = log.machine.state
+    return (
+        list(snapshot.rows(state)),
+        content_of(log.request()),
+        [content_of(one) for one in log.request().branches],
+        [content_of(state.branches[branch_id]) for branch_id in state.branches],
+        state.size_bytes,
+        check_basic(state),
+    )
+
+
+@pytest.mark.parametrize("names", [{}, {"writer": "w"}, {"writer": "w", "closer": "c"}])
+@pytest.mark.parametrize("content", CONTENTS)
+def test_a_packed_request_has_the_same_content(content, names, monkeypatch):
+    packed = settled(CONTENTS[content], **names)
+    loaded = Log()
+    loaded.machine = snapshot.load(snapshot.rows(packed.machine.state))
+    monkeypatch.setattr(model, "UNPACKED_MAX", 100)
+    unpacked = settled(CONTENTS[content], **names)
+    assert [*map(is_packed, (packed, loaded, unpacked))] == [True, True, False]
+    assert all_that_shows(packed) == all_that_shows(loaded) == all_that_shows(unpacked)
+
+
+def test_repeated_and_late_commands_leave_it_packed():
+    # semantics: G2, W4
+    log = settled([branch("a", "eu", "us")])
+    assert log.add(branch("a", "eu", "us")).result.already_existed
+    assert log.add(branch("a", "eu")).result.reason is Reason.BRANCH_CONFLICT
+    assert log.add(branch("b", parent="a"), request_id="r2").result.reason is (
+        Reason.PARENT_OF_OTHER_REQUEST
+    )
+    assert not log.register().result.created
+    assert log.close_many(Close("a", "eu"), Close("a", "ap")).result.outcomes == (
+        CloseOutcome.ALREADY_CLOSED,
+        CloseOutcome.REGION_NOT_OF_BRANCH,
+    )
+    assert is_packed(log)
+
+
+def test_a_new_branch_opens_it_again_and_a_capture_keeps_what_was():
+    # semantics: W6
+    log = settled([branch("a", "eu")])
+    capture, before = snapshot.Capture(log.machine), list(snapshot.rows(log.machine.state))
+    log.pulse(5)
+    log.add(branch("b", "us", service="other", parent="a"))
+    assert (is_packed(log), list(log.request().open_branches)) == (False, ["b"])
+    log.close("b", "us")
+    assert (is_packed(log), log.request().dependants) == (True, {"post": {"other": None}})
+    assert list(capture.rows()) == before
+
+
+def test_lists_filter_packed_requests():
+    # semantics: Q1
+    log = settled([branch("a", "eu")])
+    log.add(branch("b", "eu", service="other"), request_id="r2")
+
+    def listed(wanted, service="", after=0):
+        page, _ = queries.list_requests(
+            log.machine.state, wanted, service, after=after, page_size=9
+        )
+        return [request.request_id for request in page]
+
+    assert (listed(None), listed(None, after=1)) == (["r1", "r2"], ["r2"])
+    assert (listed(Status.CLOSED), listed(Status.OPEN)) == (["r1"], ["r2"])
+    assert (listed(None, "post"), listed(None, "other")) == (["r1"], ["r2"])
+
+
+def test_expiry_leaves_nothing_of_it():
+    log = settled(CONTENTS["mixed"])
+    log.pulse(FOREVER_MS)
+    log.expire()
+    state = log.machine.state
+    assert (state.templates, state.region_sets, state.branch_index) == ({}, {}, {})
+    assert (state.bytes_of_requests, state.bytes_saved) == (0, 0)
+
+
+def test_what_does_not_fit_stays_unpacked():
+    long = settled([branch(f"b{number}") for number in range(model.PACKED_BRANCHES_MAX + 1)])
+    late = settled([branch("a")], at_ms=2**64 - 1)
+    assert (is_packed(long), is_packed(late)) == (False, False)
+    assert late.request().at_ms == 2**64 - 1
+
+
+def test_the_estimate_falls_only_when_every_member_packs():
+    state = settled([branch("a", "eu", "us")]).machine.state
+    state.version = model.PACKED_ESTIMATE_VERSION - 1
+    as_older_members_count = state.size_bytes
+    assert as_older_members_count == state.bytes_of_requests + state.answers.size_bytes
+    state.version += 1
+    assert state.size_bytes < as_older_members_count
+
+
+def test_similar_branches_share_one_template_and_one_set_of_regions():
+    log = Log()
+    log.add(*(branch(f"b{number}", *MANY, service=f"s{number % 2}") for number in range(10)))
+    state = log.machine.state
+    assert (len(state.templates), len(state.region_sets)) == (2, 1)
+    assert all(one.regions is state.branches["b0"].regions for one in state.branches.values())
