@@ -235,6 +235,26 @@ def memory(*, output_dir: Path, **options: object) -> None:
     _run(capacity.measure_memory, output_dir, **options)
 
 
+@_command("state", "state --requests 100000 --no-cluster")
+@_number("--requests", 1_000_000, 5_000_000, "Open requests of the large state.")
+@_duration("60s")
+@click.option(
+    "--cluster/--no-cluster",
+    default=True,
+    show_default=True,
+    help="Also measure three nodes, and not only the state machine in this process.",
+)
+def state(*, requests: int, duration: float, cluster: bool, output_dir: Path) -> None:
+    """Measure what a large state costs.
+
+    Shows the bytes of an open and of a settled request, and compares the rate of posts beside 1,000
+    open requests with that in a large state. A million requests need about 5 GB of memory.
+    """
+    from rendezvous_raft.lab.state import measure_state  # noqa: PLC0415 - loads the core
+
+    _run(measure_state, output_dir, requests=requests, seconds=duration, cluster=cluster)
+
+
 @_command("failover", "failover --kills 100")
 @_number("--kills", 10, 10_000, "How often to kill the leader.")
 def failover(*, kills: int, output_dir: Path) -> None:
