@@ -347,9 +347,15 @@ class StateMachine:
             return self._answer_look_up(close, events)
         if type(branch) is not Branch:
             branch = state.branches[branch_id]  # a copy will do, because it is closed everywhere
-        is_global = branch.kind is _GLOBAL
-        # A look-up could not tell the monitor that the branch is global.
-        bits = 1 if is_global and branch_id in state.look_ups else branch.bits_of(close)
+        is_global, place = branch.kind is _GLOBAL, None
+        if is_global and branch_id in state.look_ups:
+            bits = 1  # the look-up could not tell the monitor that the branch is global
+        elif is_global or close.all_regions:
+            bits = branch.bits_of(close)
+        else:
+            region_set = branch.template.region_set
+            place = region_set.places.get(close.region) or region_set.find(close.region)
+            bits = place.bit if place else 0
         if not bits:
             return CloseOutcome.REGION_NOT_OF_BRANCH
         bits &= branch.open_mask
@@ -359,10 +365,13 @@ class StateMachine:
         request = state.open_order.pop(request_id, None) or state.overdue_order.pop(request_id)
         if self.watchers:
             self._before_change(request, branch)
-        regions = branch.close(bits, at_ms)
+        if place:
+            regions = state.close_place(branch, place, at_ms)
+        else:
+            regions = branch.close(bits, at_ms)
+            state.count_regions(branch, regions, -1)
         if caller and caller not in branch.ended_by:
             branch.ended_by += (caller,)
-        state.count_regions(branch, regions, -1)
         if close.all_regions and state.past and branch.service in state.announced:
             state.past.withdrawn.add([branch_id], state.time_ms)
         events.append(

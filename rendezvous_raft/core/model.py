@@ -17,7 +17,7 @@ from rendezvous_raft.core.memory import Answers, ExpiredIds
 from rendezvous_raft.core.packing import Branches, Packed, Requests, branch_layout, pack, unpack
 from rendezvous_raft.core.past import Past, prefix_of
 from rendezvous_raft.core.request import Branch as Branch  # noqa: PLC0414 (exported)
-from rendezvous_raft.core.request import RegionSet, Template, TemplateKey
+from rendezvous_raft.core.request import Place, RegionSet, Template, TemplateKey
 from rendezvous_raft.core.request import Request as Request  # noqa: PLC0414 (exported)
 from rendezvous_raft.core.sequences import BLOCK_LEN as BLOCK_LEN  # noqa: PLC0414 (exported)
 from rendezvous_raft.core.sequences import InSequence as InSequence  # noqa: PLC0414 (exported)
@@ -410,15 +410,27 @@ class State:
         if branch.template.is_listed and self.queues[branch.service].remove(branch):
             del self.queues[branch.service]
 
+    def close_place(self, branch: Branch, place: Place, at_ms: int) -> tuple[Region, ...]:
+        """Does what `Branch.close` and `count_regions` do, faster, for one region that is open."""
+        branch.open_mask ^= place.bit
+        if branch.closed_at_ms is None:
+            branch.closed_at_ms = [None] * len(branch.regions)
+        branch.closed_at_ms[place.slot] = at_ms
+        regions = place.alone
+        if regions in self._uncounted:
+            self._uncounted[regions] -= 1
+        else:
+            self._begin_count(regions, -1)
+        return regions
+
     def count_regions(self, branch: Branch, regions: tuple[Region, ...], step: int) -> None:
         """Adds `step` to the counts of the regions in which a branch was opened or closed.
 
         Most branches have the same regions, which are counted together when somebody asks.
         """
-        uncounted = self._uncounted
         key = branch.template.region_set if regions is branch.regions else regions
-        if key in uncounted:
-            uncounted[key] += step
+        if key in self._uncounted:
+            self._uncounted[key] += step
         else:
             self._begin_count(key, step)
 

@@ -33,6 +33,16 @@ _GLOBAL = BranchKind.GLOBAL  # reading a member from its enum is slow in Python 
 
 
 @dataclass(slots=True, eq=False)
+class Place:
+    """Where a region is in a combination. Monitors close one region at a time, and need this."""
+
+    slot: int
+    bit: int
+    alone: tuple[Region]
+    """The region in a tuple, as events have it."""
+
+
+@dataclass(slots=True, eq=False)
 class RegionSet:
     """A combination of regions. It compares by identity, so a look-up does not read its regions."""
 
@@ -42,6 +52,17 @@ class RegionSet:
     """The layout of the numbers of a packed branch, which has a time for each region."""
     templates: int = 0
     """How many templates of the state have it."""
+    places: dict[Region, Place] = field(default_factory=dict)
+    """The results of `find`."""
+
+    def find(self, region: Region) -> Place | None:
+        """Returns the place of a region and keeps it in `places`, or None for another region."""
+        slot = bisect_left(self.regions, region)
+        if self.regions[slot : slot + 1] != (region,) or not region:
+            return None
+        alone = (self.regions[slot],)
+        place = self.places[alone[0]] = Place(slot, 1 << slot, alone)
+        return place
 
 
 TemplateKey: TypeAlias = tuple[Service, Tag, Zone, str, RegionSet, bool, str]
@@ -141,17 +162,11 @@ class Branch:
     def close(self, bits: int, at_ms: int) -> tuple[Region, ...]:
         """Clears these bits, which must be set, and returns their regions."""
         self.open_mask ^= bits
-        regions, times = self.regions, self.closed_at_ms
-        if times is None:
-            slots = len(regions) or 1
-            if bits == self.template.full_mask:  # a fast path for closing everything at once
-                self.closed_at_ms = [at_ms] * slots
-                return regions
-            times = self.closed_at_ms = [None] * slots
-        slot = bits.bit_length() - 1
-        if bits == 1 << slot:  # and one for a monitor, which closes a single region
-            times[slot] = at_ms
-            return regions[slot : slot + 1]
+        regions = self.regions
+        if bits == self.template.full_mask:  # a fast path for closing everything at once
+            self.closed_at_ms = [at_ms] * self.slots
+            return regions
+        times = self.closed_at_ms = self.closed_at_ms or [None] * self.slots
         closed: list[Region] = []
         while bits:
             slot = (bits & -bits).bit_length() - 1  # the lowest bit
@@ -177,11 +192,10 @@ class Branch:
         """Returns the bits of the mask that a close refers to, or 0 for an unknown region (W4)."""
         if close.all_regions:
             return self.template.full_mask
-        region, regions = close.region, self.regions
-        if not region:
+        if not close.region:
             return 1 if self.kind is _GLOBAL else 0
-        slot = bisect_left(regions, region)
-        return 1 << slot if slot < len(regions) and regions[slot] == region else 0
+        slot = self.slot_of(close.region)
+        return 0 if slot is None else 1 << slot
 
 
 @dataclass(slots=True, eq=False)
