@@ -35,7 +35,7 @@ from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES
 
 if TYPE_CHECKING:  # it loads the client, which most processes do not need
-    from rendezvous_raft.instrument.instrumentor import Patcher
+    from rendezvous_raft.instrument.patcher import Patcher
 
 GROUP = "rendezvous_instrumentor"
 """The group of entry points that name the instrumentors of other packages."""
@@ -83,7 +83,7 @@ _NOT_COVERED = (
     "[[%s]] does not cover %s, so its writes are not tracked and its reads do not wait. With"
     " SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
 )
-SWITCHES = ("standalone", "strict_names")
+SWITCHES = ("register_all", "standalone", "strict_names")
 """The settings before the first table. Each is the default of its variable."""
 
 _log = logging.getLogger(__name__)
