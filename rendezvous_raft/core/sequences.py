@@ -88,7 +88,8 @@ class RequestOrder:
 
         Change nothing in the meantime.
         """
-        return chain.from_iterable(_blocks_from(self._blocks, sequence // ID_BLOCK_LEN))
+        blocks = _blocks_from(self._blocks, sequence // ID_BLOCK_LEN)
+        return chain.from_iterable(blocks)
 
     def copy(self) -> RequestOrder:
         """Returns an equal order."""

@@ -107,8 +107,9 @@ class Posts:
         """Adds so many requests."""
         for number in range(count):
             registration = self.registration()
-            for command in (registration, *(self.closes(registration) if is_settled else ())):
-                self.machine.apply(command)
+            self.machine.apply(registration)
+            for close in self.closes(registration) if is_settled else ():
+                self.machine.apply(close)
             if not number % 10_000:
                 await asyncio.sleep(0)  # lets a signal stop the benchmark
 
