@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from rendezvous_raft.core import model
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.protocol.limits import StateLimits
@@ -45,8 +46,7 @@ CASES = {
         closed,
     )
     for content in (ordinary, wide, unique_names, unique_regions)
-    for per_request in (1, 1_000)
-    for closed in (False, True)
+    for per_request, closed in ((1, False), (1, True), (20, True), (1_000, False), (1_000, True))
 }
 
 
@@ -68,6 +68,7 @@ def test_the_estimate_covers_the_real_memory(case: str, sizes: Any) -> None:
 
 def measure(content: Callable[[int], dict[str, object]], per_request: int, closed: bool) -> Any:
     machine = StateMachine(StateLimits())
+    machine.state.version = model.PACKED_ESTIMATE_VERSION
     gc.collect()
     tracemalloc.start()
     for first in range(0, BRANCHES, per_request):
@@ -100,4 +101,5 @@ def register(
 
 
 if __name__ == "__main__":
+    model.UNPACKED_MAX = 0
     json.dump({name: measure(*case) for name, case in CASES.items()}, sys.stdout)
