@@ -19,6 +19,7 @@ from rendezvous_raft.admin.databases import (
     connected,
     connected_to_primary,
 )
+from rendezvous_raft.admin.failures import AGAIN, Cause, OperationFailed
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import Server, parse_servers
@@ -32,24 +33,6 @@ from rendezvous_raft.settings.datastores import DATASTORES
 POLL_INTERVAL_S = 0.05
 CREATE = "rendezvous init --standalone --apply-schema PRIMARY_URL"
 """The command that creates the table of the markers."""
-_AGAIN = "correct that, and run the command again"
-
-
-class SetUpFailed(Exception):
-    """`init` has stopped. Only with `is_usage` is the cause in its arguments or in the rules."""
-
-    def __init__(
-        self,
-        message: str,
-        *,
-        next_step: str = _AGAIN,
-        effect: str = "nothing was changed",
-        is_usage: bool = False,
-    ) -> None:
-        super().__init__(message)
-        self.next_step = next_step
-        self.effect = effect
-        self.is_usage = is_usage
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +51,14 @@ def set_up(
     """Writes the rules into the current directory. `urls` are the primary's, then any replicas'.
 
     Raises:
-        SetUpFailed: The message names the cause.
+        OperationFailed: The message names the cause.
     """
     file = Path(RULES_FILE)
     try:
         servers = parse_servers(urls)
         plan = plan_rules(file, servers, standalone=True, service=service, patterns=patterns)
     except ValueError as error:
-        raise SetUpFailed(str(error), is_usage=True) from None
+        raise OperationFailed(str(error), cause=Cause.USAGE) from None
     notes = [*plan.notes, *(_prepare(servers[0]) if apply_schema else ())]
     change = add_to(file, plan.addition)
     if not apply_schema and (definition := DATABASES[servers[0].kind].definition):
@@ -95,7 +78,7 @@ def add_to(file: Path, text: str, *, mode: int = 0o666) -> str:
     """Appends text to a file, and returns `created`, `extended` or `none`.
 
     Raises:
-        SetUpFailed: The file cannot be written.
+        OperationFailed: The file cannot be written.
     """
     if not text:
         return "none"
@@ -106,7 +89,7 @@ def add_to(file: Path, text: str, *, mode: int = 0o666) -> str:
             stream.write(text)
     except OSError as error:
         effect = "a part of the work may be done"
-        raise SetUpFailed(f"{file}: {error.strerror}", effect=effect) from None
+        raise OperationFailed(f"{file}: {error.strerror}", effect=effect) from None
     return change
 
 
@@ -123,7 +106,7 @@ def _prepare(primary: Server) -> list[str]:
         findings = [explain(primary.name, str(error), rights=rights, create=CREATE)]
     for one in findings:
         if one.result == "failed":
-            raise SetUpFailed(one.detail, next_step=one.next or _AGAIN, effect=effect)
+            raise OperationFailed(one.detail, next_step=one.next or AGAIN, effect=effect)
     return [one.detail for one in findings]
 
 

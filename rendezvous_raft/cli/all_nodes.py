@@ -12,7 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from rendezvous_raft.cli.session import Session, reason_at
+from rendezvous_raft.admin.failures import reason_at
+from rendezvous_raft.cli.session import Session
 from rendezvous_raft.client.results import (
     BranchDescription,
     ClusterDescription,

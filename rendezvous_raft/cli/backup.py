@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rendezvous_raft.admin.failures import reason_at
 from rendezvous_raft.cli.all_nodes import session_for, shards_at
 from rendezvous_raft.cli.offline import inspect_snapshot
 from rendezvous_raft.cli.output import Table
@@ -28,7 +29,6 @@ from rendezvous_raft.cli.session import (
     examples,
     fail,
     output_options,
-    reason_at,
     run,
     session_of,
     shared_options,

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import click
 
+from rendezvous_raft.admin.failures import reason_at
 from rendezvous_raft.cli.all_nodes import (
     ASK_TIMEOUT_S,
     MemberAnswer,
@@ -29,7 +30,6 @@ from rendezvous_raft.cli.session import (
     confirm,
     examples,
     fail,
-    reason_at,
     run,
     same_command,
     session_of,

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import click
 
+from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_servers
-from rendezvous_raft.admin.standalone import SetUp, SetUpFailed, add_to, set_up
+from rendezvous_raft.admin.standalone import SetUp, add_to, set_up
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
-    ExitCode,
     Session,
     examples,
-    fail,
+    reported,
     session_of,
     shared_options,
 )
@@ -87,16 +87,11 @@ def init(
     if not standalone and not replicas:
         raise click.UsageError("a cluster needs each REPLICA_URL; to use none, add --standalone")
     urls = (primary, *replicas)
-    try:
+    with reported(session):
         if standalone:
             done = set_up(urls, service=service, patterns=patterns, apply_schema=apply_schema)
         else:
             done = _set_up_cluster(session, urls, service, patterns, apply_schema=apply_schema)
-    except SetUpFailed as error:
-        status = ExitCode.USAGE if error.is_usage else ExitCode.FAILED
-        raise fail(
-            session, str(error), next_step=error.next_step, effect=error.effect, exit_code=status
-        ) from None
     rows = tuple(done.changes.items())
     text = [f"{name}: {change}" for name, change in rows]
     session.print_answer(done.changes, Table(("file", "change"), rows), text=text)
@@ -128,7 +123,7 @@ def _set_up_cluster(
         config, watches = plan_monitors(monitors, plan.service, servers, connection)
     except ValueError as error:
         faults = describe_faults(error) if isinstance(error, ValidationError) else [str(error)]
-        raise SetUpFailed("; ".join(faults), is_usage=True) from None
+        raise OperationFailed("; ".join(faults), cause=Cause.USAGE) from None
     with usable_settings(session):
         finish(session, check_endpoints(config))
     primary, notes = PRIMARIES[servers[0].kind](servers[0].url), list(plan.notes)

@@ -10,6 +10,7 @@ from functools import partial
 
 import click
 
+from rendezvous_raft.admin.failures import in_plain_words
 from rendezvous_raft.cli.all_nodes import RequestReport, mapped_shards, report_of_all_nodes
 from rendezvous_raft.cli.options import (
     freshness_options,
@@ -26,7 +27,6 @@ from rendezvous_raft.cli.session import (
     confirm,
     examples,
     fail,
-    in_plain_words,
     run,
     same_command,
     session_of,

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 import click
 
+from rendezvous_raft.admin.failures import in_plain_words
 from rendezvous_raft.cli.all_nodes import RequestReport, report_of_all_nodes
 from rendezvous_raft.cli.options import DURATION, freshness_options, scope_options
 from rendezvous_raft.cli.output import (
@@ -36,15 +37,7 @@ from rendezvous_raft.cli.request_views import (
     scope_text,
     waiter_lines,
 )
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    in_plain_words,
-    run,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.session import ExitCode, Session, examples, run, session_of, shared_options
 from rendezvous_raft.client import AsyncClient, mistakes
 from rendezvous_raft.client.results import (
     BranchDescription,

@@ -10,17 +10,18 @@ import dataclasses
 import enum
 import json
 import os
-import re
 import shlex
 import sys
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
 from rendezvous_raft import errors
+from rendezvous_raft.admin.failures import OperationFailed, in_plain_words
+from rendezvous_raft.admin.target import DEFAULT_ENDPOINTS, Target
 from rendezvous_raft.cli.output import (
     OutputFormat,
     Table,
@@ -30,21 +31,12 @@ from rendezvous_raft.cli.output import (
 )
 from rendezvous_raft.settings.inputs import parse_list
 from rendezvous_raft.settings.urls import hide_passwords
-from rendezvous_raft.tls.client_files import ClientTlsFiles
 
-if TYPE_CHECKING:
-    from rendezvous_raft import AsyncClient
-
-DEFAULT_ENDPOINTS = "127.0.0.1:7600"
 ARGUMENTS = "rendezvous_raft.cli.arguments"
 """Key in `Context.meta` of the arguments of this command line."""
-_TLS_SETTING = re.compile(r"\btls_(ca|cert|key)\b")
-_EFFECT = re.compile(r"; (nothing was changed|the (write|change) may have happened.*)$")
 
 _T = TypeVar("_T")
 _F = TypeVar("_F", bound=Callable[..., Any])
-Connect = Callable[[str], "AsyncClient"]
-"""Returns a client for endpoints such as `host:port,host:port`. Tests replace it."""
 
 
 class ExitCode(enum.IntEnum):
@@ -64,32 +56,16 @@ class ExitCode(enum.IntEnum):
     """Stopped by Ctrl-C."""
 
 
-def connect(endpoints: str, tls: ClientTlsFiles | None = None) -> AsyncClient:
-    """Returns a client. It connects on first use; close it with `async with`.
-
-    Raises:
-        InvalidArgument: An endpoint is malformed, or a file of `tls` cannot be used.
-    """
-    # Otherwise gRPC writes lines for its own developers to standard error, between our messages.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    from rendezvous_raft import AsyncClient  # noqa: PLC0415 - loads grpc, which is slow
-
-    return AsyncClient(endpoints, credentials=None if tls is None else tls.credentials())
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
-class Session:
+class Session(Target):
     """The values of the shared options."""
 
-    endpoints: str = DEFAULT_ENDPOINTS
     flags: frozenset[str] = frozenset()
     """Fields that come from flags, not from the environment."""
     output: OutputFormat | None = None
     """None: a table on a terminal, plain columns in a pipe."""
     quiet: bool = False
     no_color: bool = False
-    tls: ClientTlsFiles = dataclasses.field(default_factory=ClientTlsFiles)
-    connect: Connect = connect
 
     @property
     def format(self) -> OutputFormat:
@@ -105,11 +81,6 @@ class Session:
     def color(self) -> bool | None:
         """False for no colors (--no-color, `NO_COLOR`), None to decide by the terminal."""
         return False if self.no_color or os.environ.get("NO_COLOR") else None
-
-    @property
-    def endpoint_list(self) -> tuple[str, ...]:
-        """The endpoints, one by one."""
-        return tuple(parse_list(self.endpoints))
 
     def print_answer(
         self,
@@ -215,7 +186,7 @@ def _store(field: str) -> Callable[[click.Context, click.Parameter, object], Non
                 ctx.obj = dataclasses.replace(session, output=OutputFormat(value))
             case "tls_ca" | "tls_cert" | "tls_key":
                 tls = dataclasses.replace(session.tls, **{field: str(value)})
-                ctx.obj = dataclasses.replace(session, tls=tls, connect=partial(connect, tls=tls))
+                ctx.obj = dataclasses.replace(session, tls=tls)
             case "quiet":
                 ctx.obj = dataclasses.replace(session, quiet=bool(value))
             case _:
@@ -256,7 +227,8 @@ def run(
         return await work()
 
     try:
-        return asyncio.run(main())
+        with reported(session):
+            return asyncio.run(main())
     except errors.RendezvousError as error:
         in_plain_words(error)
         print_error(
@@ -271,6 +243,21 @@ def run(
         raise click.exceptions.Exit(int(_exit_code_for(error, writes=writes))) from None
     except KeyboardInterrupt:
         raise click.exceptions.Exit(int(ExitCode.INTERRUPTED)) from None
+
+
+@contextmanager
+def reported(session: Session) -> Iterator[None]:
+    """Prints why an operation has failed, and ends the command with the status for the cause."""
+    try:
+        yield
+    except OperationFailed as error:
+        raise fail(
+            session,
+            str(error),
+            next_step=error.next_step,
+            effect=error.effect,
+            exit_code=ExitCode[error.cause.name],
+        ) from None
 
 
 def same_command(ctx: click.Context, **ids: str | None) -> str:
@@ -300,23 +287,6 @@ def confirm(session: Session, question: str) -> None:
         ) from None
     if not agreed:
         raise click.Abort
-
-
-def in_plain_words(error: errors.RendezvousError) -> None:
-    """Adapts the message of an error to the command line.
-
-    `print_error` says what the effect was, and settings are flags here.
-    """
-    error.message = _TLS_SETTING.sub(r"--tls-\1", _EFFECT.sub("", error.message))
-    if "next" in error.details:
-        next_step = _TLS_SETTING.sub(r"--tls-\1", error.details["next"])
-        error.details = {**error.details, "next": next_step}
-
-
-def reason_at(address: str, error: errors.RendezvousError) -> str:
-    """Returns why a node could not serve a call, for a message that names the address itself."""
-    in_plain_words(error)
-    return error.message.removeprefix(f"no connection to {address}: ")
 
 
 def fail(

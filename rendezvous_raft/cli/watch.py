@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import click
 
+from rendezvous_raft.admin.failures import reason_at
 from rendezvous_raft.cli.all_nodes import RequestReport
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import OutputFormat, print_columns, print_json_line, print_text
@@ -21,15 +22,7 @@ from rendezvous_raft.cli.request_views import (
     styled,
     tree_lines,
 )
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    reason_at,
-    run,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.session import ExitCode, Session, examples, run, session_of, shared_options
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.results import (
     RequestDescription,

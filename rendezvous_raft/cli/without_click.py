@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
+from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.cli.launch import DEFAULT_ENDPOINTS, OBSERVE, SETTINGS, NotStarted, launch
 from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE
 from rendezvous_raft.settings import inputs
@@ -66,7 +67,7 @@ def init(arguments: Sequence[str]) -> int | None:
     given = _init_parser().parse_intermixed_args(arguments)
     if not given.standalone:
         return None
-    from rendezvous_raft.admin.standalone import SetUpFailed, set_up
+    from rendezvous_raft.admin.standalone import set_up
 
     try:
         done = set_up(
@@ -75,8 +76,9 @@ def init(arguments: Sequence[str]) -> int | None:
             patterns=given.server,
             apply_schema=given.apply_schema,
         )
-    except SetUpFailed as error:
-        return _fail(given, str(error), error.next_step, error.effect, 2 if error.is_usage else 1)
+    except OperationFailed as error:
+        status = 2 if error.cause is Cause.USAGE else 1
+        return _fail(given, str(error), error.next_step, error.effect, status)
     rows = [("file", "change"), *done.changes.items()]
     _print(given, done.changes, rows, (f"{name}: {change}" for name, change in rows[1:]))
     if not given.quiet:

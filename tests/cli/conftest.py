@@ -49,7 +49,7 @@ def invoke(cluster: FakeCluster) -> Invoke:
     def invoke(
         line: str, *more: str, env: dict[str, str] | None = None, answer: str = ""
     ) -> Result:
-        session = Session(connect=cluster.connect)
+        session = Session(new_client=cluster.connect)
         arguments = [*shlex.split(line), *more]
         return CliRunner().invoke(
             app,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from fake_cluster import Invoke
 
-from rendezvous_raft.cli import session as session_module
+from rendezvous_raft.admin.target import Target
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.settings.node import NodeConfig
@@ -156,12 +156,11 @@ def test_commands_show_the_certificate_that_they_are_given(
     create(invoke, tmp_path, "--client", "ops")
     used: list[ClientTlsFiles] = []
 
-    def connect(endpoints: str, tls: ClientTlsFiles | None = None) -> object:
-        assert tls is not None
-        used.append(tls)
+    def connect(target: Target, endpoints: str) -> object:
+        used.append(target.tls)
         raise InvalidArgument.for_field("endpoints", "enough seen")
 
-    monkeypatch.setattr(session_module, "connect", connect)
+    monkeypatch.setattr(Target, "connect", connect)
     ca, cert, key = (str(tmp_path / name) for name in ("ca.pem", "ops.pem", "ops-key.pem"))
     outcome = invoke(
         *("request", "show", "r1", "--tls-ca", ca, "--tls-cert", cert),

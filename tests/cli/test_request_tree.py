@@ -221,7 +221,7 @@ def test_colors_only_where_they_are_wanted(
     for terminal in (True, False):
         monkeypatch.delenv("NO_COLOR", raising=False)
         outcome = CliRunner().invoke(
-            app, arguments, obj=Session(connect=cluster.connect), env=env, color=terminal
+            app, arguments, obj=Session(new_client=cluster.connect), env=env, color=terminal
         )
         assert ("\x1b[" in outcome.stdout) is (colored and terminal)
 
