@@ -20,7 +20,6 @@ from rendezvous_raft.cli.session import (
     ExitCode,
     Session,
     examples,
-    installed_versions,
     output_options,
     session_of,
     shared_options,
@@ -322,6 +321,8 @@ def app(ctx: click.Context) -> None:
 @click.pass_context
 def version(ctx: click.Context) -> None:
     """Print the versions of Rendezvous, Python and the main dependencies."""
+    from rendezvous_raft.system.installation import installed_versions  # noqa: PLC0415 - slow
+
     versions = installed_versions()
     session_of(ctx).print_answer(
         versions, Table(("package", "version"), tuple(sorted(versions.items())))

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rendezvous_raft.admin.failures import reason_at
-from rendezvous_raft.cli.all_nodes import session_for, shards_at
+from rendezvous_raft.admin.members import shards_at, target_for
 from rendezvous_raft.cli.offline import inspect_snapshot
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -135,7 +135,7 @@ def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None
     # The home shard comes last, so that it has what a shard hands over in the meantime.
     for shard in reversed(shards):
         try:
-            fields = _save(session_for(session, shard), files[shard.name], force=force, local=local)
+            fields = _save(target_for(session, shard), files[shard.name], force=force, local=local)
         except click.exceptions.Exit as end:  # it has printed the error
             if end.exit_code == ExitCode.INTERRUPTED:
                 raise

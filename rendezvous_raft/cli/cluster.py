@@ -11,7 +11,7 @@ from typing import TypeVar
 import click
 
 from rendezvous_raft.admin.failures import reason_at
-from rendezvous_raft.cli.all_nodes import (
+from rendezvous_raft.admin.members import (
     ASK_TIMEOUT_S,
     MemberAnswer,
     ask_as_allowed,

@@ -24,22 +24,22 @@ from typing import BinaryIO
 
 import click
 
-from rendezvous_raft.cli.all_nodes import (
+from rendezvous_raft.admin.json_values import to_json
+from rendezvous_raft.admin.members import (
     ASK_TIMEOUT_S,
     MemberAnswer,
     ask_members,
     newest_status,
-    session_for,
     shards_at,
+    target_for,
 )
 from rendezvous_raft.cli.options import DURATION
-from rendezvous_raft.cli.output import Table, to_json
+from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
     ExitCode,
     Session,
     examples,
     fail,
-    installed_versions,
     run,
     session_of,
     shared_options,
@@ -48,6 +48,7 @@ from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
 from rendezvous_raft.protocol.shard_map import SHARD_NAME_PATTERN, Shard
 from rendezvous_raft.settings.inputs import expand_path
+from rendezvous_raft.system.installation import installed_versions
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.types import identity_text
 
@@ -233,7 +234,7 @@ async def _collect(session: Session, timeout_s: float) -> tuple[list[_Member], b
     async def members_of(shard: Shard) -> list[_Member]:
         members = own
         if identity_text(shard.identity) not in identities or len(identities) > 1:
-            members = await _find_members(session_for(session, shard), timeout_s, deadline)
+            members = await _find_members(target_for(session, shard), timeout_s, deadline)
             await add_pages(members)
         for one in members:
             one.move_to(shard.name)

@@ -23,7 +23,6 @@ from rendezvous_raft.cli.session import (
     Session,
     examples,
     fail,
-    installed_versions,
     output_options,
     session_of,
 )
@@ -43,6 +42,7 @@ from rendezvous_raft.devcluster.shards import running_shards
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies, check_ports
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.settings.inputs import parse_list
+from rendezvous_raft.system.installation import installed_versions
 
 NODES_MAX = 15
 SHARDS_MAX = 8

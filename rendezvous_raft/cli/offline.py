@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from rendezvous_raft.cli.output import Table, fields_of, to_json
+from rendezvous_raft.admin.json_values import fields_of, to_json
+from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
     ExitCode,
     Session,

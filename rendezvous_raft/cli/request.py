@@ -11,14 +11,16 @@ from functools import partial
 import click
 
 from rendezvous_raft.admin.failures import in_plain_words
-from rendezvous_raft.cli.all_nodes import RequestReport, mapped_shards, report_of_all_nodes
+from rendezvous_raft.admin.json_values import fields_of, to_json
+from rendezvous_raft.admin.members import mapped_shards
+from rendezvous_raft.admin.request_report import RequestReport, report_of_all_nodes
 from rendezvous_raft.cli.options import (
     freshness_options,
     revision_text,
     scope_options,
     timeout_option,
 )
-from rendezvous_raft.cli.output import Table, duration_text, fields_of, table_lines, to_json
+from rendezvous_raft.cli.output import Table, duration_text, table_lines
 from rendezvous_raft.cli.request_views import request_tables, timestamp, tree_lines
 from rendezvous_raft.cli.request_wait import wait
 from rendezvous_raft.cli.session import (

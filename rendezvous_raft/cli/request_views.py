@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import click
 
-from rendezvous_raft.cli.all_nodes import RequestReport
+from rendezvous_raft.admin.request_report import RequestReport
 from rendezvous_raft.cli.output import COLUMNS, GAP, Table, duration_text, wrapped
 from rendezvous_raft.client.results import (
     BranchDescription,

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import click
 
 from rendezvous_raft.admin.failures import in_plain_words
-from rendezvous_raft.cli.all_nodes import RequestReport, report_of_all_nodes
+from rendezvous_raft.admin.request_report import RequestReport, report_of_all_nodes
 from rendezvous_raft.cli.options import DURATION, freshness_options, scope_options
 from rendezvous_raft.cli.output import (
     Table,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from rendezvous_raft.cli.all_nodes import session_for, shards_at
+from rendezvous_raft.admin.members import shards_at, target_for
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, fail, run, session_of, shared_options
@@ -64,7 +64,7 @@ def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float | No
 
     async def work() -> tuple[str, ...]:
         forgotten: dict[str, None] = {}
-        for one in [session_for(session, shard) for shard in await shards_at(session)] or [session]:
+        for one in [target_for(session, shard) for shard in await shards_at(session)] or [session]:
             async with one.connect(one.endpoints) as client:
                 found = await client.forget_service(name, region=region, timeout=timeout)
             forgotten |= dict.fromkeys(found)

@@ -416,17 +416,3 @@ def examples(*lines: str, more: str = "") -> str:
     title = "Example:" if count == 1 else "Examples:"
     text = "\n".join(("\b", title, *(f"  {line}" for line in lines)))
     return f"{text}\n\n{more}" if more else text
-
-
-def installed_versions() -> dict[str, str]:
-    """Returns the versions of Python, of this package and of its main dependencies, if present."""
-    import importlib.metadata  # noqa: PLC0415 - only some commands need it
-    import platform  # noqa: PLC0415
-
-    versions = {"python": platform.python_version()}
-    for package in ("rendezvous-raft", "grpcio", "protobuf", "pysyncobj", "redis"):
-        try:
-            versions[package] = importlib.metadata.version(package)
-        except importlib.metadata.PackageNotFoundError:
-            continue
-    return versions

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rendezvous_raft import errors
-from rendezvous_raft.cli.all_nodes import shards_at
+from rendezvous_raft.admin.members import shards_at
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import Session, confirm, examples, run, session_of, shared_options

@@ -11,7 +11,7 @@ from typing import TypeVar
 import click
 
 from rendezvous_raft.admin.failures import reason_at
-from rendezvous_raft.cli.all_nodes import RequestReport
+from rendezvous_raft.admin.request_report import RequestReport
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import OutputFormat, print_columns, print_json_line, print_text
 from rendezvous_raft.cli.request_views import (

@@ -1,4 +1,4 @@
-"""Builds the command that adds an extra to this installation, for error messages.
+"""Knows the versions in this installation, and builds the command that adds an extra to it.
 
 The package is on no index. So the command names the place that it was installed from, which
 installers record in `direct_url.json` (PEP 610). It also names this Python, because the `pip` on
@@ -8,9 +8,10 @@ the PATH may belong to another environment.
 from __future__ import annotations
 
 import json
+import platform
 import shlex
 import sys
-from importlib.metadata import Distribution, distributions
+from importlib.metadata import Distribution, PackageNotFoundError, distributions, version
 from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -22,6 +23,17 @@ def install_command(extras: str) -> str:
     """Returns a shell command that installs extras, such as `"monitor,redis"`."""
     installed = next(iter(distributions(name=NAME)), None)
     return shlex.join([*_installer(installed), *_requirement(installed, extras)])
+
+
+def installed_versions() -> dict[str, str]:
+    """Returns the versions of Python, of this package and of its main dependencies, if present."""
+    versions = {"python": platform.python_version()}
+    for package in ("rendezvous-raft", "grpcio", "protobuf", "pysyncobj", "redis"):
+        try:
+            versions[package] = version(package)
+        except PackageNotFoundError:
+            continue
+    return versions
 
 
 def _installer(installed: Distribution | None) -> list[str]:

@@ -9,8 +9,9 @@ import click
 import pytest
 from fake_cluster import FakeCluster, Invoke
 
+from rendezvous_raft.admin.json_values import to_json
 from rendezvous_raft.cli.app import COMMANDS, app
-from rendezvous_raft.cli.output import OutputFormat, Table, duration_text, print_answer, to_json
+from rendezvous_raft.cli.output import OutputFormat, Table, duration_text, print_answer
 from rendezvous_raft.cli.session import ExitCode, next_step_for
 from rendezvous_raft.errors import all_error_classes
 

@@ -11,8 +11,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from rendezvous_raft.admin.members import MemberAnswer
 from rendezvous_raft.cli import debug
-from rendezvous_raft.cli.all_nodes import MemberAnswer
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles

@@ -12,7 +12,7 @@ from fake_cluster import MOMENT, FakeCluster, Invoke, description
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.cli.all_nodes import AskedNode, RequestReport
+from rendezvous_raft.admin.request_report import AskedNode, RequestReport
 from rendezvous_raft.cli.request_views import COLUMNS, request_tables, tree_lines
 from rendezvous_raft.cli.request_wait import explanation_lines
 from rendezvous_raft.cli.session import ExitCode

@@ -17,8 +17,8 @@ import pytest
 import uvloop
 from front_end import loopback_config
 
+from rendezvous_raft.admin.members import MemberAnswer
 from rendezvous_raft.cli import debug
-from rendezvous_raft.cli.all_nodes import MemberAnswer
 from rendezvous_raft.core.commands import NewBranch, Scope
 from rendezvous_raft.devcluster.node_process import fetch_readiness
 from rendezvous_raft.node.calls import BranchRegistration, WaitQuery

@@ -25,7 +25,6 @@ from rendezvous_raft.cli.session import (
     confirm,
     examples,
     fail,
-    installed_versions,
     output_options,
     session_of,
 )
@@ -64,7 +63,7 @@ from rendezvous_raft.lab.traces import RunSummary
 from rendezvous_raft.lab.trial import LINKED_DATASTORES, Mode, Progress
 from rendezvous_raft.lab.workload import Load
 from rendezvous_raft.observability.logs import configure_logs
-from rendezvous_raft.system.installation import install_command
+from rendezvous_raft.system.installation import install_command, installed_versions
 
 BODY_BYTES_MAX = 16 * 2**20
 RUNS = 10

@@ -17,14 +17,7 @@ from click.core import ParameterSource
 from rendezvous_raft.admin.figures import cell
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    examples,
-    installed_versions,
-    output_options,
-    same_command,
-    session_of,
-)
+from rendezvous_raft.cli.session import ExitCode, examples, output_options, same_command, session_of
 from rendezvous_raft.lab import capacity
 from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway
 from rendezvous_raft.lab.commands.trials import latencies_of, region_options, run_in_directory
@@ -35,7 +28,7 @@ from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.stores.process import find_program
 from rendezvous_raft.lab.trial import Progress
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, REGIONS_PER_CALL_MAX, StateLimits
-from rendezvous_raft.system.installation import install_command
+from rendezvous_raft.system.installation import install_command, installed_versions
 
 OUTSTANDING_MAX = 10_000
 PACKAGES = {"redis-server": "redis-server", "etcd": "etcd-server", "h2load": "nghttp2-client"}

@@ -12,14 +12,7 @@ import click
 from rendezvous_raft.admin.figures import Distribution
 from rendezvous_raft.cli.dev import EVENT_TEXTS
 from rendezvous_raft.cli.output import OutputFormat, Table
-from rendezvous_raft.cli.session import (
-    ExitCode,
-    Session,
-    examples,
-    installed_versions,
-    output_options,
-    session_of,
-)
+from rendezvous_raft.cli.session import ExitCode, Session, examples, output_options, session_of
 from rendezvous_raft.lab.commands.trials import (
     latencies_of,
     load_options,
@@ -36,7 +29,7 @@ from rendezvous_raft.lab.demo_report import (
 from rendezvous_raft.lab.traces import RunSummary
 from rendezvous_raft.lab.trial import DATASTORES
 from rendezvous_raft.observability.logs import configure_logs
-from rendezvous_raft.system.installation import install_command
+from rendezvous_raft.system.installation import install_command, installed_versions
 
 P99_PER_MEDIAN = 2.5
 """Default of --lag-p99-ms for the embedded store, as a multiple of the median."""
