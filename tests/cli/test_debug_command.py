@@ -11,14 +11,14 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from rendezvous_raft.admin import bundle
 from rendezvous_raft.admin.members import MemberAnswer
-from rendezvous_raft.cli import debug
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 STATUSZ = json.dumps({"name": "n1", "config": {"name": "n1"}}).encode()
-PAGES = set(debug.FILES) - {debug.STATUS}
+PAGES = set(bundle.FILES) - {bundle.STATUS}
 
 
 def answer(body, *, status=200, more=0):
@@ -35,8 +35,8 @@ async def collect(reply, tls=None, context=None):
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        member = debug._Member(MemberAnswer("", "n1", "eu", None), address, "n1")
-        await debug._collect_pages(member, tls or ClientTlsFiles())
+        member = bundle._Member(MemberAnswer("", "n1", "eu", None), address, "n1")
+        await bundle._collect_pages(member, tls or ClientTlsFiles())
     return member
 
 
@@ -44,7 +44,7 @@ async def collect(reply, tls=None, context=None):
     ("reply", "reason"),
     [
         (answer(STATUSZ, more=1), "was cut off"),
-        (answer(STATUSZ, more=debug.PAGE_BYTES_MAX), "more than"),
+        (answer(STATUSZ, more=bundle.PAGE_BYTES_MAX), "more than"),
         (answer(STATUSZ, status=403), "status 403"),
         (answer(STATUSZ, status=302), "status 302"),
         (answer(b'{"name": "n2"}'), "the node 'n2' answers"),
@@ -60,8 +60,8 @@ async def test_a_doubtful_page_is_missing(reply, reason):
 
 async def test_settings_that_a_node_does_not_show_are_missing():
     member = await collect(answer(b'{"name": "n1"}'))
-    assert set(member.files) == PAGES - {debug.SETTINGS}
-    assert "does not show its settings" in member.missing[debug.SETTINGS]
+    assert set(member.files) == PAGES - {bundle.SETTINGS}
+    assert "does not show its settings" in member.missing[bundle.SETTINGS]
 
 
 async def test_a_port_with_tls_gets_the_certificate_and_must_be_trusted(tmp_path):
@@ -78,12 +78,12 @@ async def test_a_port_with_tls_gets_the_certificate_and_must_be_trusted(tmp_path
     other = Authority.open(tmp_path / "other", cluster_id="c")
     member = await collect(answer(STATUSZ), ClientTlsFiles(str(other.file), *pair), context)
     assert member.files == {}
-    assert "certificate verify failed" in member.missing[debug.METRICS]
+    assert "certificate verify failed" in member.missing[bundle.METRICS]
 
 
 def test_a_name_cannot_lead_out_of_the_archive():
     answers = [MemberAnswer(f"a:{port}", "../../x", "", None) for port in (1, 2)]
-    directories = [one.directory for one in debug._members(answers)]
+    directories = [one.directory for one in bundle._members(answers)]
     assert directories == ["members/unknown", "members/unknown+1"]
 
 
@@ -91,7 +91,7 @@ def test_a_name_cannot_lead_out_of_the_archive():
 def test_a_node_that_listens_everywhere_is_asked_where_it_has_answered(listed, asked):
     own = SimpleNamespace(name="n1", http_address=listed)
     status = MagicMock(members=[own], not_member=False, commit_index=1)
-    (member,) = debug._members([MemberAnswer("a:1", "n1", "eu", status)])
+    (member,) = bundle._members([MemberAnswer("a:1", "n1", "eu", status)])
     assert member.http_address == asked
 
 

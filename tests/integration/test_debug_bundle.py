@@ -17,8 +17,8 @@ import pytest
 from click.testing import CliRunner
 
 from rendezvous_raft import AsyncClient
+from rendezvous_raft.admin.bundle import FILES
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.cli.debug import FILES
 from rendezvous_raft.devcluster.cluster import (
     ClusterSettings,
     DevCluster,

@@ -17,8 +17,8 @@ import pytest
 import uvloop
 from front_end import loopback_config
 
+from rendezvous_raft.admin import bundle
 from rendezvous_raft.admin.members import MemberAnswer
-from rendezvous_raft.cli import debug
 from rendezvous_raft.core.commands import NewBranch, Scope
 from rendezvous_raft.devcluster.node_process import fetch_readiness
 from rendezvous_raft.node.calls import BranchRegistration, WaitQuery
@@ -295,11 +295,11 @@ async def test_the_debug_bundle_notices_tls(keys: Keys) -> None:
     files = ClientTlsFiles(*map(str, (keys.authority.file, viewer.certificate, viewer.key)))
     async with serving(keys) as server:
         answer = MemberAnswer("", "n1", "eu", None)
-        trusted, plain = (debug._Member(answer, server.http_address, "n1") for _ in range(2))
-        await debug._collect_pages(trusted, files)
-        await debug._collect_pages(plain, ClientTlsFiles())
-    assert set(trusted.files) == set(debug.FILES) - {debug.STATUS}
-    assert "http_tls" in plain.missing[debug.METRICS]
+        trusted, plain = (bundle._Member(answer, server.http_address, "n1") for _ in range(2))
+        await bundle._collect_pages(trusted, files)
+        await bundle._collect_pages(plain, ClientTlsFiles())
+    assert set(trusted.files) == set(bundle.FILES) - {bundle.STATUS}
+    assert "http_tls" in plain.missing[bundle.METRICS]
 
 
 def test_http_tls_needs_certificates() -> None:
