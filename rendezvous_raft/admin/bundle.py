@@ -10,6 +10,7 @@ import asyncio
 import io
 import ipaddress
 import json
+import os
 import re
 import ssl
 import tarfile
@@ -17,9 +18,11 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import BinaryIO
 
+from rendezvous_raft.admin.failures import OperationFailed
 from rendezvous_raft.admin.json_values import to_json
 from rendezvous_raft.admin.members import (
     ASK_TIMEOUT_S,
@@ -47,7 +50,7 @@ _ROOT = "rendezvous-debug"
 
 
 @dataclass(slots=True)
-class _Member:
+class Member:
     """What has been collected of one member."""
 
     answer: MemberAnswer
@@ -80,9 +83,44 @@ class _NotHttp(ValueError):
     """The port accepts connections, but does not answer in HTTP. It may want TLS."""
 
 
-def _summary(
-    members: Sequence[_Member], now: datetime, *, members_known: bool
-) -> dict[str, object]:
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """An archive that was written, even if it is incomplete."""
+
+    file: Path
+    members: Sequence[Member]
+    summary: Mapping[str, object]
+    """The content of `summary.json`."""
+
+
+async def write_bundle(target: Target, file: Path | None, timeout_s: float) -> Bundle:
+    """Writes a new archive that only its owner can read. Without `file`, names it by the time.
+
+    Raises:
+        OperationFailed: The file exists or cannot be written.
+        InvalidArgument: An endpoint is malformed, or is a gateway.
+    """
+    now = datetime.now(UTC)
+    file = file or Path(f"{_ROOT}-{now:%Y%m%dT%H%M%SZ}.tar.gz")
+    try:
+        descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            with os.fdopen(descriptor, "wb") as opened:
+                members, is_all = await _collect(target, timeout_s)
+                summary = _summary(members, now, members_known=is_all)
+                _write_archive(opened, summary, members)
+        except BaseException:
+            file.unlink(missing_ok=True)
+            raise
+    except OSError as error:
+        raise OperationFailed(
+            f"cannot write {file}: {error.strerror or error}",
+            next_step="give the name of a new file, on a disk with free space",
+        ) from None
+    return Bundle(file, members, summary)
+
+
+def _summary(members: Sequence[Member], now: datetime, *, members_known: bool) -> dict[str, object]:
     return {
         "complete": members_known and not any(one.missing for one in members),
         "members_known": members_known,
@@ -105,7 +143,7 @@ def _summary(
     }
 
 
-def _write_archive(file: BinaryIO, summary: object, members: Sequence[_Member]) -> None:
+def _write_archive(file: BinaryIO, summary: object, members: Sequence[Member]) -> None:
     contents = {"summary.json": _json(summary)}
     for member in members:
         contents |= {f"{member.directory}/{name}": data for name, data in member.files.items()}
@@ -120,7 +158,7 @@ def _json(value: object) -> bytes:
     return json.dumps(to_json(value), indent=2).encode() + b"\n"
 
 
-async def _collect(target: Target, timeout_s: float) -> tuple[list[_Member], bool]:
+async def _collect(target: Target, timeout_s: float) -> tuple[list[Member], bool]:
     """Asks the members of all shards at once, for `timeout_s` at most.
 
     Returns what has arrived, and whether nodes have named all members.
@@ -130,12 +168,12 @@ async def _collect(target: Target, timeout_s: float) -> tuple[list[_Member], boo
     statuses = {one.answer.address: one.answer.status for one in own if one.answer.status}
     identities = {status.cluster_identity for status in statuses.values()}
 
-    async def add_pages(members: list[_Member]) -> None:
+    async def add_pages(members: list[Member]) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 await asyncio.gather(*(_collect_pages(one, target.tls) for one in members))
 
-    async def members_of(shard: Shard) -> list[_Member]:
+    async def members_of(shard: Shard) -> list[Member]:
         members = own
         if identity_text(shard.identity) not in identities or len(identities) > 1:
             members = await _find_members(target_for(target, shard), timeout_s, deadline)
@@ -144,7 +182,7 @@ async def _collect(target: Target, timeout_s: float) -> tuple[list[_Member], boo
             one.move_to(shard.name)
         return members
 
-    async def of_shards() -> list[list[_Member]] | None:
+    async def of_shards() -> list[list[Member]] | None:
         try:
             async with asyncio.timeout_at(deadline):
                 shards = await shards_at(replace(target, endpoints=",".join(statuses)))
@@ -163,7 +201,7 @@ async def _collect(target: Target, timeout_s: float) -> tuple[list[_Member], boo
     return [one for group in groups for one in group], is_all
 
 
-async def _find_members(target: Target, timeout_s: float, deadline: float) -> list[_Member]:
+async def _find_members(target: Target, timeout_s: float, deadline: float) -> list[Member]:
     try:
         async with asyncio.timeout_at(deadline):
             # Each round of asking may wait for a silent member, and the pages need time too.
@@ -174,7 +212,7 @@ async def _find_members(target: Target, timeout_s: float, deadline: float) -> li
     return _members(answers)
 
 
-def _members(answers: Sequence[MemberAnswer]) -> list[_Member]:
+def _members(answers: Sequence[MemberAnswer]) -> list[Member]:
     """Returns each member once, also one at whose address another node answers."""
     newest = newest_status(answers)
     listed = {one.name: one for one in newest.members} if newest else {}
@@ -184,7 +222,7 @@ def _members(answers: Sequence[MemberAnswer]) -> list[_Member]:
         for one in listed.values()
         if one.name not in named
     ]
-    members: dict[object, _Member] = {}
+    members: dict[object, Member] = {}
     for answer in (*answers, *unseen):
         status = answer.status
         own = (one for one in status.members if one.name == answer.name) if status else iter(())
@@ -198,7 +236,7 @@ def _members(answers: Sequence[MemberAnswer]) -> list[_Member]:
         with suppress(ValueError):  # a host name
             if ipaddress.ip_address(host.strip("[]")).is_unspecified:
                 host = answer.address.rpartition(":")[0]
-        member = _Member(answer, host and f"{host}:{port}", f"members/{name}")
+        member = Member(answer, host and f"{host}:{port}", f"members/{name}")
         if status is None:
             member.reasons[STATUS] = answer.problem
         else:
@@ -208,7 +246,7 @@ def _members(answers: Sequence[MemberAnswer]) -> list[_Member]:
     return list(members.values())
 
 
-async def _collect_pages(member: _Member, tls: ClientTlsFiles) -> None:
+async def _collect_pages(member: Member, tls: ClientTlsFiles) -> None:
     """Adds the pages of a member, or the reasons why they are missing."""
     if not member.http_address:
         member.reasons |= dict.fromkeys(FILES[1:], "its HTTP address is unknown")
@@ -243,7 +281,7 @@ def _stranger(answer: MemberAnswer, statusz: bytes) -> str:
     return "a node of another cluster" if all(identities) and identities[0] != identities[1] else ""
 
 
-async def _page(member: _Member, tls: ClientTlsFiles, path: str, *files: str) -> bytes | None:
+async def _page(member: Member, tls: ClientTlsFiles, path: str, *files: str) -> bytes | None:
     """Returns a page of a member. If that fails, notes the reason for `files`."""
     try:
         # Plain text comes first, because a plain port would log a TLS handshake as a bad request.

@@ -2,22 +2,93 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import asyncio
+import dataclasses
+from collections.abc import Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from rendezvous_raft.admin.rules import as_toml, check_addition, entries_of
-from rendezvous_raft.admin.servers import Server, parse_server
+from pydantic import ValidationError
+
+from rendezvous_raft.admin.failures import Cause, OperationFailed
+from rendezvous_raft.admin.rules import as_toml, check_addition, entries_of, plan_rules
+from rendezvous_raft.admin.servers import Server, parse_server, parse_servers
+from rendezvous_raft.admin.standalone import SetUp, add_to
+from rendezvous_raft.admin.target import Target
+from rendezvous_raft.instrument.automatic import RULES_FILE
+from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.primaries import primary_types
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.datastores import MONITOR_FILE
+from rendezvous_raft.settings.loader import describe_faults
+from rendezvous_raft.settings.urls import hide_passwords
 
+_T = TypeVar("_T")
 _HEAD = """\
 # What the monitors watch. This file has the passwords of its URLs: keep it out of version control.
 # Only `rendezvous doctor` uses primary_url. Monitors need no more than the right to read markers.
 
 """
+
+
+def set_up_cluster(
+    target: Target,
+    urls: Sequence[str],
+    service: str | None,
+    patterns: Sequence[str],
+    *,
+    apply_schema: bool,
+) -> SetUp:
+    """Writes the rules and the monitors' settings into the current directory.
+
+    Raises:
+        OperationFailed: The message names the cause.
+        ConfigError: A driver is not installed, or refuses a URL.
+    """
+    rules, monitors = Path(RULES_FILE), Path(MONITOR_FILE)
+    files = {name: file for name, file in dataclasses.asdict(target.tls).items() if file}
+    connection = {"endpoints": list(target.endpoint_list), **files}
+    try:
+        servers = parse_servers(urls)
+        plan = plan_rules(rules, servers, standalone=False, service=service, patterns=patterns)
+        config, watches = plan_monitors(monitors, plan.service, servers, connection)
+    except ValueError as error:
+        faults = describe_faults(error) if isinstance(error, ValidationError) else [str(error)]
+        raise OperationFailed("; ".join(faults), cause=Cause.USAGE) from None
+    finish(_check_endpoints(config))
+    primary, notes = primary_types()[servers[0].kind](servers[0].url), list(plan.notes)
+    if apply_schema and (warning := finish(primary.prepare())):
+        notes.append(warning)
+    changes = {
+        MONITOR_FILE: add_to(monitors, watches, mode=0o600),  # it has passwords
+        RULES_FILE: add_to(rules, plan.addition),
+    }
+    if watches and monitors.stat().st_mode & 0o004:
+        notes.append(f"everybody can read the passwords in {monitors}; run: chmod o-r {monitors}")
+    steps = [f"Keep {monitors} out of version control. Next:"]
+    if primary.definition() and not apply_schema:
+        steps.append("  # the markers need a place: run this command again with --apply-schema")
+    steps += [
+        f"  rendezvous dev --monitors {monitors}  # keep it running",
+        "  rendezvous doctor",
+        "  rendezvous run python app.py",
+    ]
+    return SetUp(changes, (*notes, "\n".join(steps)))
+
+
+def finish(work: Coroutine[Any, Any, _T]) -> _T:
+    """Runs a coroutine that calls a datastore. Raises `OperationFailed` if that fails."""
+    try:
+        return asyncio.run(work)
+    except ProbeError as error:
+        is_unchanged = isinstance(error, ProbeMisconfigured)
+        raise OperationFailed(
+            hide_passwords(str(error)) if is_unchanged else str(error),
+            next_step="correct the problem and run the command again",
+            effect="nothing was changed" if is_unchanged else "a part of the work may be done",
+        ) from None
 
 
 def plan_monitors(
@@ -55,7 +126,7 @@ def plan_monitors(
     return config, text
 
 
-async def check_endpoints(config: MonitorConfig) -> None:
+async def _check_endpoints(config: MonitorConfig) -> None:
     """Lets the driver read each URL, without a connection. Raises the errors of `build_probe`."""
     for watch in config.watch:
         await build_probe(watch).close()

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import secrets
-import signal
 import time
 from collections.abc import Iterator
 
-import click
-
 from rendezvous_raft.admin.figures import cell
 from rendezvous_raft.admin.load import Tally, drive
+from rendezvous_raft.admin.target import Note, Target
 from rendezvous_raft.client import AsyncClient, CloseSpec
 from rendezvous_raft.errors import BranchNotFound, PermissionDenied, RendezvousError
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
@@ -25,6 +22,23 @@ LATE_REGISTRATION_S = 2.0
 """How long the clean-up waits for a registration whose outcome is unknown."""
 
 
+async def check_perf(
+    target: Target, *, rate: int, seconds: float, note: Note, warn: Note
+) -> PerfCheck:
+    """Sends `rate` requests per second. `warn` hears of branches that could not be closed.
+
+    Raises:
+        RendezvousError: No leader answers, or the certificate may not write. Nothing was sent.
+    """
+    async with target.connect(target.endpoints) as client:
+        await client.list_requests(page_size=1, timeout=TIMEOUT_S)  # needs a leader
+        await _check_role(client)
+        note(f"Sending {rate} requests per second for {seconds:g} s.")
+        check = PerfCheck(client, warn)
+        await check.run(rate, seconds)
+        return check
+
+
 async def _check_role(client: AsyncClient) -> None:
     """Raises `PermissionDenied` if the certificate may not write. Changes nothing."""
     try:
@@ -35,11 +49,12 @@ async def _check_role(client: AsyncClient) -> None:
         pass  # if the load meets it too, the verdict reports it
 
 
-class _Check:
+class PerfCheck:
     """The load, and what became of it."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, warn: Note) -> None:
         self._client = client
+        self._warn = warn
         self._unclosed: dict[str, None] = {}
         self._elections: int | None = None
         self.requests = Tally()
@@ -47,10 +62,7 @@ class _Check:
         self.busy_share = 0.0
 
     async def run(self, rate: int, seconds: float) -> None:
-        """Sends the load. Closes all its branches, also after Ctrl-C or SIGTERM."""
-        if task := asyncio.current_task():
-            with contextlib.suppress(NotImplementedError):  # Windows
-                asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        """Sends the load. Closes all its branches, also if it is cancelled."""
         term, cpu_s = (await self._client.cluster_status()).term, time.process_time()
         try:
             self.requests = await drive(self._request, rate=rate, seconds=seconds)
@@ -109,8 +121,7 @@ class _Check:
                     if result.failure is None or isinstance(result.failure, BranchNotFound):
                         del self._unclosed[name]
         if self._unclosed:
-            click.echo(
+            self._warn(
                 f"warning: up to {len(self._unclosed)} branches of {SERVICE} are still open. They"
-                " block no other request, and expire after open_ttl_ms.",
-                err=True,
+                " block no other request, and expire after open_ttl_ms."
             )

@@ -19,6 +19,7 @@ from rendezvous_raft.cli.session import (
     examples,
     fail,
     output_options,
+    reported,
     session_of,
 )
 from rendezvous_raft.tls.identity import (
@@ -406,35 +407,12 @@ def revoke(
     The command adds them to ca.crl, the revocation list in the directory of the authority.
     """
     session = session_of(ctx)
-    from rendezvous_raft.tls import authority  # noqa: PLC0415 - `cryptography` is optional
+    from rendezvous_raft.admin import revocation  # noqa: PLC0415 - `cryptography` is optional
 
     numbers = [_serial(text) for text in serials]
-    name = f"{authority.AUTHORITY_NAME}.pem"
-    if out is None:
-        out = files[0].parent if files and files[0].with_name(name).exists() else Path("certs")
-    try:
-        (out / name).stat()  # `open` would create an authority
-        signing = authority.Authority.open(out)
-        numbers += map(signing.serial_of, files)
-        if numbers and not (signing.revocation_file.exists() or (crl and crl.exists())):
-            raise fail(
-                session,
-                f"{signing.revocation_file} is missing. A new list would let the nodes accept"
-                " every certificate that was revoked earlier",
-                next_step="copy the list back from a node; if none was ever revoked, begin one"
-                f" with `rendezvous cert revoke --out {shlex.quote(str(out))}`",
-                exit_code=ExitCode.FAILED,
-                effect="no certificate was revoked",
-            )
-        listed = signing.revoke(numbers, crl)
-    except (ValueError, OSError) as error:
-        raise fail(
-            session,
-            str(error),
-            next_step="correct the file, or name the directory of its authority with --out",
-            exit_code=ExitCode.FAILED,
-            effect="no certificate was revoked",
-        ) from None
+    out = out or revocation.authority_directory(files)
+    with reported(session):
+        signing, numbers, listed = revocation.revoke(out, files, numbers, crl)
     written = crl or signing.revocation_file
     revoked = [f"{number:x}" for number in dict.fromkeys(numbers)]
     fields = {"crl": str(written), "revoked": revoked, "total": len(listed)}

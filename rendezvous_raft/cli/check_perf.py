@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from functools import partial
 
 import click
 
 from rendezvous_raft.admin.figures import for_json
-from rendezvous_raft.admin.perf_check import TIMEOUT_S, _Check, _check_role
+from rendezvous_raft.admin.perf_check import PerfCheck, check_perf
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, run, session_of, shared_options
+from rendezvous_raft.system.signals import cancelled_by
 
 BUSY_SHARE = 0.8
 """A process that uses so much of a core may be the bottleneck itself."""
@@ -58,14 +60,12 @@ def perf(ctx: click.Context, /, *, rate: int, duration: float, latency_max: floa
         raise click.BadParameter("must be longer than 0", param_hint="--duration")
     session = session_of(ctx)
 
-    async def work() -> _Check:
-        async with session.connect(session.endpoints) as client:
-            await client.list_requests(page_size=1, timeout=TIMEOUT_S)  # needs a leader
-            await _check_role(client)
-            session.note(f"Sending {rate} requests per second for {duration:g} s.")
-            check = _Check(client)
-            await check.run(rate, duration)
-            return check
+    async def work() -> PerfCheck:
+        warn = partial(click.echo, err=True)
+        with cancelled_by(signal.SIGTERM):
+            return await check_perf(
+                session, rate=rate, seconds=duration, note=session.note, warn=warn
+            )
 
     try:
         check = run(session, work, writes=False)

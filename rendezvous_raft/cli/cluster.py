@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import TypeVar
+from collections.abc import Mapping, Sequence
 
 import click
 
-from rendezvous_raft.admin.failures import reason_at
+from rendezvous_raft.admin import membership
+from rendezvous_raft.admin.health import ask_digests, check_health, flatten
 from rendezvous_raft.admin.members import (
-    ASK_TIMEOUT_S,
     MemberAnswer,
-    ask_as_allowed,
-    ask_members,
     ask_shards,
     leader_of,
 )
@@ -36,26 +30,9 @@ from rendezvous_raft.cli.session import (
     shared_options,
 )
 from rendezvous_raft.client import MemberSpec
-from rendezvous_raft.client.results import ClusterDescription, DigestResult, MemberDescription
-from rendezvous_raft.errors import AlreadyExists, InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.client.results import ClusterDescription
 from rendezvous_raft.protocol.shard_map import HOME
-from rendezvous_raft.tls.protection import WEAKER, cluster_warnings, refusal_of
 from rendezvous_raft.types import Standing
-
-T = TypeVar("T")
-
-DIGEST_ATTEMPTS_MAX = 5
-"""Attempts to get the digests of all members at the same revision while writes continue."""
-CHANGE_TIMEOUT_S = 30.0
-"""Time for a change of the members, or a transfer of the leadership."""
-LEADER_ATTEMPTS_MAX = 10
-"""Attempts to reach the leader while the leadership moves."""
-POLL_INTERVAL_S = 0.5
-"""Pause between two looks at the members."""
-INIT_TIMEOUT_S = 10.0
-"""Time for a new cluster to be founded."""
-UNREACHED_S_MAX = 60.0
-"""How long `cluster add` waits for a member that the leader cannot reach."""
 
 
 @click.group()
@@ -117,23 +94,12 @@ def health(ctx: click.Context, /, *, local: bool, wait: float, strict: bool) -> 
     Exit status 0: all are healthy. 1: at least one is not, or does not answer. 3: none answers.
     """
     session = session_of(ctx)
-    end_s = time.monotonic() + wait
-
-    async def ask() -> dict[str, tuple[MemberAnswer, ...]]:
-        return (
-            {"": await ask_as_allowed(session, only_first=True)}
-            if local
-            else await ask_shards(session)
-        )
-
-    while True:
-        names, answers = _flatten(run(session, ask, writes=False))
-        warnings = _security_warnings(names, answers)
-        healthy = not any(answer.problem for answer in answers)
-        passes = healthy and not (strict and warnings)
-        if passes or time.monotonic() >= end_s:
-            break
-        time.sleep(POLL_INTERVAL_S)
+    found = run(
+        session,
+        lambda: check_health(session, local=local, strict=strict, wait_s=wait),
+        writes=False,
+    )
+    answers, warnings = found.answers, found.warnings
     rows = tuple(
         (answer.name, answer.region, answer.address, answer.health, answer.problem)
         for answer in answers
@@ -149,9 +115,9 @@ def health(ctx: click.Context, /, *, local: bool, wait: float, strict: bool) -> 
         }
         for answer in answers
     ]
-    table, lines = _with_shards(names, table, fields)
+    table, lines = _with_shards(found.shards, table, fields)
     session.print_answer(
-        {"healthy": healthy, "members": lines, "warnings": warnings},
+        {"healthy": found.is_healthy, "members": lines, "warnings": warnings},
         table,
         lines=lines,
         text=lines_with_problems(table),
@@ -160,24 +126,8 @@ def health(ctx: click.Context, /, *, local: bool, wait: float, strict: bool) -> 
         session.note(f"warning: {warning}")
     if not any(answer.status for answer in answers):
         ctx.exit(ExitCode.UNREACHABLE)
-    if not passes:
+    if not found.passes(strict=strict):
         ctx.exit(ExitCode.FAILED)
-
-
-def _security_warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:
-    """Returns the warnings about the members that answer. Two shards may use the same names."""
-    nodes = {
-        f"{shard}/{answer.name}".removeprefix("/"): answer.status.security
-        for shard, answer in zip(shards, answers, strict=True)
-        if answer.status
-    }
-    return cluster_warnings(nodes, time.time())
-
-
-def _flatten(shards: Mapping[str, Sequence[MemberAnswer]]) -> tuple[list[str], list[MemberAnswer]]:
-    """Returns the shard of each answer, and the answers."""
-    names = [name for name, answers in shards.items() for _ in answers]
-    return names, [answer for answers in shards.values() for answer in answers]
 
 
 def _with_shards(
@@ -206,7 +156,7 @@ def status(ctx: click.Context, /, *, wide: bool) -> None:
     """
     session = session_of(ctx)
     shards = run(session, lambda: ask_shards(session), writes=False)
-    names, answers = _flatten(shards)
+    names, answers = flatten(shards)
     home = shards.get(HOME) or tuple(answers)
     headings = ("name", "region", "gRPC", "cluster", "role", "term", "leader", "revision", "commit",
                 "applied", "log", "requests", "open", "waits", "state", "version", "health",
@@ -302,10 +252,7 @@ def members(ctx: click.Context, /, *, wide: bool) -> None:
     Exit status 3: there is no leader.
     """
     session = session_of(ctx)
-    found = run(session, lambda: _leader(session), writes=False)
-    if found is None or found.status is None:
-        raise _no_leader(session)
-    status = found.status
+    status = run(session, lambda: membership.leader_status(session), writes=False)
     headings = ("name", "region", "standing", "role", "connected", "match", "behind", "Raft",
                 "gRPC", "HTTP", "problem")  # fmt: skip
     rows = tuple(
@@ -334,14 +281,6 @@ def members(ctx: click.Context, /, *, wide: bool) -> None:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _MemberDigest:
-    name: str
-    result: DigestResult | None
-    problem: str
-    is_up: bool = True
-
-
 @cluster.command(epilog=examples("rendezvous cluster digest"))
 @shared_options
 @click.pass_context
@@ -354,14 +293,10 @@ def digest(ctx: click.Context) -> None:
     Exit status 0: all members have the same state. 1: they differ, or could not all be compared.
     """
     session = session_of(ctx)
-    found = run(session, lambda: _digests(session), writes=False)
-    by_revision: dict[int, set[str]] = {}
-    for entry in found:
-        if entry.result:
-            by_revision.setdefault(entry.result.revision, set()).add(entry.result.digest)
+    digests = run(session, lambda: ask_digests(session), writes=False)
+    found, diverged, compared = digests.members, digests.have_diverged, digests.are_all_compared
     if not any(entry.is_up for entry in found):
         raise _no_node(session)
-    diverged = any(len(digests) > 1 for digests in by_revision.values())
     rows = tuple(
         (
             entry.name,
@@ -381,7 +316,6 @@ def digest(ctx: click.Context) -> None:
         for entry in found
     ]
     table = Table(("name", "revision", "digest", "problem"), rows)
-    compared = len(by_revision) == 1 and all(entry.result for entry in found)
     session.print_answer(
         {"diverged": diverged, "all_compared": compared, "members": fields},
         table,
@@ -405,41 +339,6 @@ def digest(ctx: click.Context) -> None:
             " there are fewer writes"
         )
         ctx.exit(ExitCode.FAILED)
-
-
-async def _digests(session: Session) -> list[_MemberDigest]:
-    """Returns the digest of every member, if possible all at the same revision."""
-    found: list[_MemberDigest] = []
-    for _ in range(DIGEST_ATTEMPTS_MAX):
-        answers = await ask_as_allowed(session)
-        known = [answer.status for answer in answers if answer.status]
-        newest = max(known, key=lambda status: status.revision, default=None)
-        found = await asyncio.gather(*(_digest(session, answer, newest) for answer in answers))
-        revisions = {entry.result.revision for entry in found if entry.result}
-        if len(revisions) <= 1:
-            break
-    return found
-
-
-async def _digest(
-    session: Session, answer: MemberAnswer, newest: ClusterDescription | None
-) -> _MemberDigest:
-    """Returns the digest of a member, at the revision of the newest one or later."""
-    name = answer.name or answer.address
-    if answer.status is None or newest is None:
-        return _MemberDigest(name, None, answer.problem, is_up=False)
-    try:
-        async with session.connect(answer.address) as client:
-            result = await client.digest(
-                min_revision=newest.revision,
-                cluster_identity=newest.cluster_identity,
-                timeout=ASK_TIMEOUT_S,
-            )
-    except InvalidArgument:
-        raise  # the endpoint is a gateway
-    except RendezvousError as error:
-        return _MemberDigest(name, None, reason_at(answer.address, error))
-    return _MemberDigest(name, result, "")
 
 
 # Found
@@ -475,7 +374,9 @@ def init(ctx: click.Context, /, *, without: tuple[str, ...], yes: bool) -> None:
     if yes and not without:
         raise click.UsageError("--yes needs --without: name the members that never had data", ctx)
     address = session.endpoint_list[0]
-    silent = without or run(session, lambda: _silent_members(session, address), writes=False)
+    silent = without or run(
+        session, lambda: membership.silent_members(session, address), writes=False
+    )
     if not yes:
         click.echo(
             f"These members do not answer {address}: {', '.join(silent)}\n"
@@ -485,7 +386,7 @@ def init(ctx: click.Context, /, *, without: tuple[str, ...], yes: bool) -> None:
         confirm(session, "Found a new cluster without them?")
     identity = run(
         session,
-        lambda: _found_without(session, address, silent),
+        lambda: membership.found_without(session, address, silent),
         writes=True,
         again=same_command(ctx),
     )
@@ -496,43 +397,6 @@ def init(ctx: click.Context, /, *, without: tuple[str, ...], yes: bool) -> None:
     session.note(
         "next: the cluster works now. A member that was left out joins by itself when it starts"
         " with an empty data directory"
-    )
-
-
-async def _silent_members(session: Session, address: str) -> tuple[str, ...]:
-    """Returns the members that do not answer a new node. Ends the command if all of them do."""
-    async with session.connect(address) as client:
-        try:
-            silent = (await client.init_cluster(timeout=INIT_TIMEOUT_S)).silent
-        except AlreadyExists as error:
-            raise _has_cluster(session, error) from None
-        if silent:
-            return silent
-        waiting = (await client.cluster_status(timeout=ASK_TIMEOUT_S)).waiting
-    raise fail(
-        session,
-        f"all members answer {address}, so there is none to leave out",
-        next_step=f"the node waits for another reason: {waiting}"
-        if waiting
-        else "see `rendezvous cluster status`: the cluster was founded in this moment",
-        exit_code=ExitCode.FAILED,
-    )
-
-
-async def _found_without(session: Session, address: str, silent: tuple[str, ...]) -> str:
-    async with session.connect(address) as client:
-        try:
-            return (await client.init_cluster(silent, timeout=INIT_TIMEOUT_S)).cluster_identity
-        except AlreadyExists as error:
-            raise _has_cluster(session, error) from None
-
-
-def _has_cluster(session: Session, error: AlreadyExists) -> click.exceptions.Exit:
-    return fail(
-        session,
-        error.message,
-        next_step="see `rendezvous cluster status`; it says what a node waits for",
-        exit_code=ExitCode.FAILED,
     )
 
 
@@ -580,54 +444,17 @@ def add(ctx: click.Context, /, *, name: str, wait: bool, **member: str | bool) -
     """
     session = session_of(ctx)
     spec = MemberSpec(name=name, **member)  # type: ignore[arg-type]
-
-    async def add_it(endpoints: str) -> None:
-        async with session.connect(endpoints) as client:
-            await client.add_member(spec, timeout=CHANGE_TIMEOUT_S)
-
-    run(session, lambda: _refuse_weaker(session, spec), writes=False)
-    _change_members(ctx, add_it)
+    run(session, lambda: membership.refuse_weaker(session, spec), writes=False)
+    run(session, lambda: membership.add_member(session, spec), writes=True, again=same_command(ctx))
     session.note(f"{name} is a member now; if it is not running, start it with join = true")
     wanted = Standing.NON_VOTER if spec.non_voter else Standing.VOTER
     if wait:
-        run(session, lambda: _wait_for_standing(session, name, wanted), writes=False)
+        run(
+            session,
+            lambda: membership.wait_for_standing(session, name, wanted, session.note),
+            writes=False,
+        )
     _print_done(session, name, "added")
-
-
-async def _refuse_weaker(session: Session, spec: MemberSpec) -> None:
-    """Ends the command before any change if the new node runs and would weaken the cluster.
-
-    The members check the node again when it connects, because it may start later.
-    """
-    (new,) = await ask_members(replace(session, endpoints=spec.grpc_address), only_first=True)
-    if new.status is None and new.refusal is None and session.tls.tls_ca:
-        plain = Session(endpoints=spec.grpc_address)  # a node without TLS answers only this way
-        (new,) = await ask_members(plain, only_first=True, timeout_s=ASK_TIMEOUT_S / 2)
-    security = new.status.security if new.status and new.name == spec.name else None
-    if security is None and new.refusal is None:
-        return
-    answers = await ask_as_allowed(session)
-    known = [answer.status for answer in answers if answer.status and answer.name != spec.name]
-    if any(member.name == spec.name for status in known for member in status.members):
-        return
-    if security is None:
-        raise _weaker(session, f"{spec.name} does not accept this cluster's operator: {new.reason}")
-    members = [status.security.protection for status in known if status.security]
-    if refusal := refusal_of(spec.name, security.protection, members):
-        raise _weaker(session, refusal)
-
-
-def _weaker(
-    session: Session, why: str, effect: str = "nothing was changed"
-) -> click.exceptions.Exit:
-    return fail(
-        session,
-        why,
-        effect=effect,
-        next_step="give the node the cluster_id, TLS, authorization and revocation list of the"
-        " members, restart it, and repeat this command",
-        exit_code=ExitCode.FAILED,
-    )
 
 
 @cluster.command(epilog=examples("rendezvous cluster remove ap-2"))
@@ -644,123 +471,28 @@ def remove(ctx: click.Context, /, *, name: str, yes: bool) -> None:
     session = session_of(ctx)
     if not yes and (question := _question_before_removal(session, name)):
         confirm(session, question)
-
-    async def remove_it(endpoints: str) -> None:
-        async with session.connect(endpoints) as client:
-            await client.remove_member(name, timeout=CHANGE_TIMEOUT_S)
-
-    _change_members(ctx, remove_it)
+    run(
+        session,
+        lambda: membership.remove_member(session, name),
+        writes=True,
+        again=same_command(ctx),
+    )
     _print_done(session, name, "removed")
 
 
 def _question_before_removal(session: Session, name: str) -> str:
     """Returns a question that says what the removal means. Empty if there is no such member."""
-    leader = run(session, lambda: _leader(session), writes=False)
-    if leader is None:
-        raise _no_leader(session)
-    member = _find(leader, name)
-    if member is None or leader.status is None:
+    listed = run(session, lambda: membership.leader_status(session), writes=False).members
+    member = next((each for each in listed if each.name == name), None)
+    if member is None:
         return ""
-    others = [each for each in leader.status.members if each.name != name]
+    others = [each for each in listed if each.name != name]
     voters = sum(each.standing is Standing.VOTER for each in others)
     needed = voters // 2 + 1
     return (
         f"Remove {name} ({member.region}) from the cluster? It then works while {needed} of"
         f" {voters} voters are up."
     )
-
-
-def _change_members(ctx: click.Context, change: Callable[[str], Awaitable[None]]) -> None:
-    """Sends a change to the leader, and to the next one if the leadership moves meanwhile.
-
-    `change` gets the endpoints of all members that answer, the leader first. A leader that is asked
-    to remove itself hands over, and the client then continues at the next one.
-    """
-    session = session_of(ctx)
-
-    async def send(_leader: MemberAnswer, endpoints: str) -> bool:
-        await change(endpoints)
-        return True
-
-    if not run(session, lambda: _at_leader(session, send), writes=True, again=same_command(ctx)):
-        raise _no_leader(session)
-
-
-async def _at_leader(
-    session: Session, send: Callable[[MemberAnswer, str], Awaitable[T]]
-) -> T | None:
-    """Waits for an election, and follows a leadership that moves. None: there is no leader."""
-    for attempt in range(1, LEADER_ATTEMPTS_MAX + 1):
-        answers = await ask_as_allowed(session)
-        leader = leader_of(answers)
-        if leader is not None:
-            others = [each.address for each in answers if each.status and each is not leader]
-            try:
-                return await send(leader, ",".join((leader.address, *others)))
-            except Unavailable as error:
-                # `Unavailable` means that nothing was changed, so another leader can do it.
-                if error.leader == leader.name or attempt == LEADER_ATTEMPTS_MAX:
-                    raise
-        await asyncio.sleep(POLL_INTERVAL_S)
-    return None
-
-
-async def _leader(session: Session) -> MemberAnswer | None:
-    return leader_of(await ask_as_allowed(session))
-
-
-async def _wait_for_standing(session: Session, name: str, wanted: Standing) -> None:
-    """Prints how far the member is behind, until it has the wanted standing.
-
-    Raises:
-        click.exceptions.Exit: The leader could not reach it for `UNREACHED_S_MAX`.
-    """
-    printed, started_s = "", time.monotonic()
-    reached_s, problem = started_s, ""
-    while True:
-        leader = await _leader(session)
-        member = _find(leader, name)
-        if leader is not None and leader.status is not None and member is not None:
-            if member.standing is wanted:
-                seconds = time.monotonic() - started_s
-                session.note(f"{name} is a {wanted.value} after {seconds:.1f} s")
-                return
-            if WEAKER in member.problem:
-                raise _weaker(session, member.problem, f"{name} is listed, but gets no log or vote")
-            behind = max(0, leader.status.commit_index - member.match_index)
-            state = f"{behind} entries behind"
-            if member.connected:
-                reached_s = time.monotonic()
-                if not member.match_index:
-                    own = _find(leader, leader.name)
-                    state += f"; it has not answered {leader.name} yet"
-                    state += f" at {own.raft_address}" if own else ""
-            else:
-                problem = member.problem or member.raft_address
-                state = f"{leader.name} cannot reach it yet at {problem}"
-            if state != printed:
-                session.note(f"{name}: {state}")
-                printed = state
-        if time.monotonic() - reached_s >= UNREACHED_S_MAX:
-            raise _unreached(session, name, problem)
-        await asyncio.sleep(POLL_INTERVAL_S)
-
-
-def _unreached(session: Session, name: str, problem: str) -> click.exceptions.Exit:
-    why = f"the leader cannot reach it at {problem}" if problem else "no leader answers"
-    return fail(
-        session,
-        f"{name} was added, but it does not receive the log: {why}",
-        effect=f"{name} is a member without a vote",
-        next_step=f"start {name} with `join = true`, and it joins by itself; if its address is"
-        f" wrong, run `rendezvous cluster remove {name}` and add it again",
-        exit_code=ExitCode.UNREACHABLE,
-    )
-
-
-def _find(leader: MemberAnswer | None, name: str) -> MemberDescription | None:
-    known = leader.status.members if leader is not None and leader.status is not None else ()
-    return next((member for member in known if member.name == name), None)
 
 
 def _print_done(session: Session, name: str, done: str) -> None:
@@ -784,31 +516,8 @@ def transfer_leader(ctx: click.Context, /, *, target: str) -> None:
     next election or transfer.
     """
     session = session_of(ctx)
-
-    async def transfer(leader: MemberAnswer, _endpoints: str) -> str:
-        # A leader with preferred regions has to hear that it should stay.
-        if leader.name == target and not (leader.status and leader.status.preferred_leader_regions):
-            return target
-        async with session.connect(leader.address) as client:
-            return await client.transfer_leadership(target, timeout=CHANGE_TIMEOUT_S)
-
-    chosen = run(session, lambda: _at_leader(session, transfer), writes=True)
-    if chosen is None:
-        raise _no_leader(session)
+    chosen = run(session, lambda: membership.transfer_leadership(session, target), writes=True)
     session.print_answer({"target": chosen}, Table(("target",), ((chosen,),)))
-
-
-def _no_leader(session: Session) -> click.exceptions.Exit:
-    """Asks the members again, and prints why none of them answers as the leader."""
-    answers = run(session, lambda: ask_as_allowed(session), writes=False)
-    problems = [f"{answer.name or 'a node'}: {answer.problem}" for answer in answers]
-    return fail(
-        session,
-        "\n  ".join(["the cluster has no leader, or its leader does not answer", *problems]),
-        next_step="wait a few seconds for the election; if a member has moved, add its new address"
-        " to --endpoints",
-        exit_code=ExitCode.UNREACHABLE,
-    )
 
 
 def _no_node(session: Session) -> click.exceptions.Exit:

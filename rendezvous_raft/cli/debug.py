@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import os
-from datetime import UTC, datetime
 from pathlib import Path
 
 import click
 
-from rendezvous_raft.admin.bundle import _ROOT, FILES, _collect, _Member, _summary, _write_archive
+from rendezvous_raft.admin.bundle import (
+    FILES,
+    Member,
+    write_bundle,
+)
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -54,25 +56,8 @@ def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
     session = session_of(ctx)
     if timeout <= 0:
         raise click.BadParameter("must be longer than 0", param_hint="--timeout")
-    now = datetime.now(UTC)
-    file = file or Path(f"{_ROOT}-{now:%Y%m%dT%H%M%SZ}.tar.gz")
-    try:
-        descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            with os.fdopen(descriptor, "wb") as opened:
-                members, is_all = run(session, lambda: _collect(session, timeout), writes=False)
-                summary = _summary(members, now, members_known=is_all)
-                _write_archive(opened, summary, members)
-        except BaseException:
-            file.unlink(missing_ok=True)
-            raise
-    except OSError as error:
-        raise fail(
-            session,
-            f"cannot write {file}: {error.strerror or error}",
-            next_step="give the name of a new file, on a disk with free space",
-            exit_code=ExitCode.FAILED,
-        ) from None
+    written = run(session, lambda: write_bundle(session, file, timeout), writes=False)
+    file, members, summary = written.file, written.members, written.summary
     rows = tuple(map(_row, members))
     table = Table(("member", "address", "collected", "problem"), rows)
     session.print_answer({"file": str(file), **summary}, table)
@@ -82,7 +67,7 @@ def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
     names = (
         ", ".join(one.title for one in members if one.missing) or "other shards, if there are any"
     )
-    unknown = "" if is_all else "; no node has named the members of the cluster"
+    unknown = "" if summary["members_known"] else "; no node has named the members of the cluster"
     raise fail(
         session,
         f"the bundle is incomplete: it lacks data of {names}{unknown}",
@@ -92,7 +77,7 @@ def bundle(ctx: click.Context, /, *, file: Path | None, timeout: float) -> None:
     )
 
 
-def _row(member: _Member) -> tuple[str, ...]:
+def _row(member: Member) -> tuple[str, ...]:
     collected = f"{len(member.files)} of {len(FILES)} files"
     problem = "; ".join(dict.fromkeys(member.missing.values()))
     return (

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import shlex
 import shutil
-import signal
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -43,29 +42,12 @@ from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies, check_
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.settings.inputs import parse_list
 from rendezvous_raft.system.installation import installed_versions
+from rendezvous_raft.system.signals import stop_event
 
 NODES_MAX = 15
 SHARDS_MAX = 8
 REPLICATION_DELAY_MS = 1_000
 """Long enough that a reader who does not wait finds nothing, even if people start it by hand."""
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-
-
-@contextmanager
-def stop_event() -> Iterator[asyncio.Event]:
-    """Provides an event that SIGINT and SIGTERM set, instead of ending the process.
-
-    Needs a running event loop on the main thread.
-    """
-    loop = asyncio.get_running_loop()
-    event = asyncio.Event()
-    for number in STOP_SIGNALS:
-        loop.add_signal_handler(number, event.set)
-    try:
-        yield event
-    finally:
-        for number in STOP_SIGNALS:
-            loop.remove_signal_handler(number)
 
 
 def parse_names(

@@ -3,26 +3,16 @@
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Sequence
-from pathlib import Path
-
 import click
 
-from rendezvous_raft.admin.failures import Cause, OperationFailed
-from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import parse_servers
-from rendezvous_raft.admin.standalone import SetUp, add_to, set_up
+from rendezvous_raft.admin.standalone import set_up
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
-    Session,
     examples,
     reported,
     session_of,
     shared_options,
 )
-from rendezvous_raft.instrument.automatic import RULES_FILE
-from rendezvous_raft.settings.datastores import MONITOR_FILE
 
 
 @click.command(
@@ -91,56 +81,13 @@ def init(
         if standalone:
             done = set_up(urls, service=service, patterns=patterns, apply_schema=apply_schema)
         else:
-            done = _set_up_cluster(session, urls, service, patterns, apply_schema=apply_schema)
+            from rendezvous_raft.admin.monitors import set_up_cluster
+            from rendezvous_raft.cli.monitor import usable_settings
+
+            with usable_settings(session):
+                done = set_up_cluster(session, urls, service, patterns, apply_schema=apply_schema)
     rows = tuple(done.changes.items())
     text = [f"{name}: {change}" for name, change in rows]
     session.print_answer(done.changes, Table(("file", "change"), rows), text=text)
     for note in done.notes:
         session.note(note)
-
-
-def _set_up_cluster(
-    session: Session,
-    urls: Sequence[str],
-    service: str | None,
-    patterns: Sequence[str],
-    *,
-    apply_schema: bool,
-) -> SetUp:
-    from pydantic import ValidationError
-
-    from rendezvous_raft.admin.monitors import check_endpoints, plan_monitors
-    from rendezvous_raft.cli.marker_table import PRIMARIES, finish
-    from rendezvous_raft.cli.monitor import usable_settings
-    from rendezvous_raft.settings.loader import describe_faults
-
-    rules, monitors = Path(RULES_FILE), Path(MONITOR_FILE)
-    files = {name: file for name, file in dataclasses.asdict(session.tls).items() if file}
-    connection = {"endpoints": list(session.endpoint_list), **files}
-    try:
-        servers = parse_servers(urls)
-        plan = plan_rules(rules, servers, standalone=False, service=service, patterns=patterns)
-        config, watches = plan_monitors(monitors, plan.service, servers, connection)
-    except ValueError as error:
-        faults = describe_faults(error) if isinstance(error, ValidationError) else [str(error)]
-        raise OperationFailed("; ".join(faults), cause=Cause.USAGE) from None
-    with usable_settings(session):
-        finish(session, check_endpoints(config))
-    primary, notes = PRIMARIES[servers[0].kind](servers[0].url), list(plan.notes)
-    if apply_schema and (warning := finish(session, primary.prepare())):
-        notes.append(warning)
-    changes = {
-        MONITOR_FILE: add_to(monitors, watches, mode=0o600),  # it has passwords
-        RULES_FILE: add_to(rules, plan.addition),
-    }
-    if watches and monitors.stat().st_mode & 0o004:
-        notes.append(f"everybody can read the passwords in {monitors}; run: chmod o-r {monitors}")
-    steps = [f"Keep {monitors} out of version control. Next:"]
-    if primary.definition() and not apply_schema:
-        steps.append("  # the markers need a place: run this command again with --apply-schema")
-    steps += [
-        f"  rendezvous dev --monitors {monitors}  # keep it running",
-        "  rendezvous doctor",
-        "  rendezvous run python app.py",
-    ]
-    return SetUp(changes, (*notes, "\n".join(steps)))

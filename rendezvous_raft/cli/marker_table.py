@@ -5,12 +5,12 @@ Both commands change the primary. Monitors only read.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import click
 
+from rendezvous_raft.admin.monitors import finish
 from rendezvous_raft.cli.options import DurationType
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -19,23 +19,22 @@ from rendezvous_raft.cli.session import (
     examples,
     fail,
     output_options,
+    reported,
     session_of,
 )
-from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.primaries import SqlPrimary, primary_types
 from rendezvous_raft.protocol.markers import (
     MARKER_TABLE,
     MARKER_TTL_S,
     Layout,
 )
-from rendezvous_raft.settings.urls import hide_passwords, normalize_url
+from rendezvous_raft.settings.urls import normalize_url
 
 PRIMARIES = primary_types()
 SQL_PRIMARIES = {kind: one for kind, one in PRIMARIES.items() if issubclass(one, SqlPrimary)}
 AGE_MIN_S = 3_600.0
 """Even a restart of a monitor or a replica could outlast younger markers."""
 
-_T = TypeVar("_T")
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
@@ -116,8 +115,9 @@ def schema(
     if not endpoint:
         click.echo(primary.definition())
         return
-    if warning := finish(session, primary.prepare()):
-        session.note(warning)
+    with reported(session):
+        if warning := finish(primary.prepare()):
+            session.note(warning)
     if datastore in SQL_PRIMARIES:
         _print(session, "table", MARKER_TABLE)
     else:
@@ -153,23 +153,9 @@ def clean(ctx: click.Context, /, *, datastore: str, endpoint: str, older_than: f
         )
 
     primary = SQL_PRIMARIES[datastore](_url(session, endpoint))
-    _print(session, "deleted", finish(session, primary.clean(older_than)))
+    with reported(session):
+        _print(session, "deleted", finish(primary.clean(older_than)))
 
 
 def _print(session: Session, name: str, value: str | int) -> None:
     session.print_answer({name: value}, Table((name,), ((str(value),),)))
-
-
-def finish(session: Session, work: Coroutine[Any, Any, _T]) -> _T:
-    """Runs a coroutine. Ends the command if that fails."""
-    try:
-        return asyncio.run(work)
-    except ProbeError as error:
-        is_unchanged = isinstance(error, ProbeMisconfigured)
-        raise fail(
-            session,
-            hide_passwords(str(error)) if is_unchanged else str(error),
-            next_step="correct the problem and run the command again",
-            exit_code=ExitCode.FAILED,
-            effect="nothing was changed" if is_unchanged else "a part of the work may be done",
-        ) from None

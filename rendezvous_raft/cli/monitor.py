@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from rendezvous_raft.admin.probing import audit_markers, find_branch
 from rendezvous_raft.cli.marker_table import clean, schema
 from rendezvous_raft.cli.options import CALL_TIMEOUT_S, DURATION, timeout_option
 from rendezvous_raft.cli.output import Table, duration_text, lines_with_problems, table_lines
@@ -29,14 +31,10 @@ from rendezvous_raft.cli.settings import (
     setting_option,
     show_config_option,
 )
-from rendezvous_raft.monitor import inspection
-from rendezvous_raft.monitor.ports import MetadataService, Probe, Selection
-from rendezvous_raft.monitor.runner import build_probe, connect, run_monitor
-from rendezvous_raft.monitor.sdk import SdkMetadataService
+from rendezvous_raft.monitor.runner import run_monitor
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig, load_monitor_config
 from rendezvous_raft.settings.datastores import DATASTORES, installed_datastores
 from rendezvous_raft.settings.loader import ConfigError
-from rendezvous_raft.types import BranchId
 
 _T = TypeVar("_T")
 
@@ -177,38 +175,17 @@ def probe(ctx: click.Context, /, *, branch_id: str, config: Path | None, **flags
     """
     session = session_of(ctx)
     settings = load_settings(session, config, flags)
-    is_visible: list[bool] = []
-
-    async def look(watch: WatchConfig) -> list[dict[str, object]]:
-        locator = b""
-        if watch.probe.needs_locator:
-            async with _connected(settings, watch.region) as metadata:
-                locator = await inspection.find_locator(
-                    _whole_selection(watch), metadata, branch_id, timeout_s=CALL_TIMEOUT_S
-                )
-            if not locator:
-                session.note(f"{branch_id} is not open in {watch.region}, so its item is not known")
-        async with _opened_probe(watch) as datastore:
-            found = await inspection.find_branch(datastore, branch_id, locator)
-        is_visible.append(branch_id in found.visible)
-        return [
-            {
-                **_names_of(watch),
-                "endpoint": report.endpoint,
-                "result": "visible" if report.visible else "absent" if report.absent else "failed",
-                "seconds": round(report.seconds, 6),
-                "problem": str(
-                    report.error or (report.failed and found.failed.get(BranchId(branch_id))) or ""
-                ),
-            }
-            for report in found.reports
-        ]
-
-    looks = _look_everywhere(session, settings, look)
-    found = [one for each in looks for one in each]
+    looks = _look_everywhere(
+        session,
+        settings,
+        lambda watch: find_branch(
+            settings, watch, branch_id, timeout_s=CALL_TIMEOUT_S, note=session.note
+        ),
+    )
+    found = [one for _, rows in looks for one in rows]
     table = _table_of(found, "service", "region", "datastore", "endpoint", "result", "problem")
     session.print_answer(found, table, lines=found, text=lines_with_problems(table))
-    if not all(is_visible):
+    if not all(is_visible for is_visible, _ in looks):
         ctx.exit(ExitCode.FAILED)
 
 
@@ -272,26 +249,15 @@ def audit(
     """Compares the open branches with the markers. Users see `AUDIT_HELP`."""
     session = session_of(ctx)
     settings = load_settings(session, config, flags)
-
-    async def look(watch: WatchConfig) -> dict[str, Any]:
-        async with (
-            _opened_probe(watch) as datastore,
-            _connected(settings, watch.region) as metadata,
-        ):
-            found = await inspection.audit(
-                _whole_selection(watch),
-                metadata,
-                datastore,
-                older_than_s=older_than,
-                limit=limit,
-                markers_max=markers_max,
-                timeout_s=timeout,
-                on_progress=lambda count: session.note(f"{count:,} markers read"),
-            )
-        if found.hint:
-            session.note(found.hint)
-        return {**_names_of(watch), **dataclasses.asdict(found)}
-
+    look = partial(
+        audit_markers,
+        settings,
+        older_than_s=older_than,
+        limit=limit,
+        markers_max=markers_max,
+        timeout_s=timeout,
+        note=session.note,
+    )
     audits = _look_everywhere(session, settings, look)
     counts = _table_of(audits, *_AUDIT_COUNTS)
     branches = [
@@ -315,38 +281,11 @@ def audit(
 _AUDIT_COUNTS = ("service", "region", "datastore", "open", "late", "markers", "problem")
 
 
-def _whole_selection(watch: WatchConfig) -> Selection:
-    """Returns what the monitors of a group watch together."""
-    return dataclasses.replace(watch.to_selection(), group="")
-
-
-def _names_of(watch: WatchConfig) -> dict[str, str]:
-    return {"service": watch.service, "region": watch.region, "datastore": watch.probe.kind}
-
-
 def _table_of(rows: Sequence[Mapping[str, object]], *columns: str) -> Table:
     """Returns some fields of each row. An unknown value becomes an empty cell."""
     cells = ((row[column] for column in columns) for row in rows)
     texts = (tuple("" if cell is None else str(cell) for cell in row) for row in cells)
     return Table(columns, tuple(texts))
-
-
-@asynccontextmanager
-async def _opened_probe(watch: WatchConfig) -> AsyncIterator[Probe]:
-    datastore = build_probe(watch)
-    try:
-        yield datastore
-    finally:
-        await datastore.close()
-
-
-@asynccontextmanager
-async def _connected(settings: MonitorConfig, region: str) -> AsyncIterator[MetadataService]:
-    client = connect(settings, region)
-    try:
-        yield SdkMetadataService(client, observe_only=True)
-    finally:
-        await client.close()
 
 
 def _look_everywhere(

@@ -67,7 +67,7 @@ def verify(ctx: click.Context, /, *, directory: Path) -> None:
     Exit status 0: all files are intact. 1: a file is damaged. 2: a running node uses the directory,
     or it does not belong to a node.
     """
-    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
+    from rendezvous_raft.admin.data_directory import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.verify import (  # noqa: PLC0415
         is_in_use,
         verify_directory,
@@ -152,7 +152,7 @@ def inspect_wal(ctx: click.Context, /, *, directory: Path, entries: range | None
 
     Exit status 1: a node would refuse to start with this log.
     """
-    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
+    from rendezvous_raft.admin.data_directory import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.inspect import inspect_log  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.verify import is_in_use  # noqa: PLC0415
 
@@ -239,7 +239,7 @@ def inspect_snapshot(ctx: click.Context, /, *, file: Path, requests: bool) -> No
 
     Exit status 1: the file is damaged. The message shows the offset and what to do.
     """
-    from rendezvous_raft.cli.machines import kind_at  # noqa: PLC0415
+    from rendezvous_raft.admin.data_directory import kind_at  # noqa: PLC0415
     from rendezvous_raft.replication.raft.tools.inspect import (  # noqa: PLC0415
         inspect_snapshot as inspect_file,
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,6 +22,7 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.cli.settings import config_option, load, print_settings, setting_option
 from rendezvous_raft.protocol.membership import MEMBERS_MAX
+from rendezvous_raft.system.signals import stop_event
 
 if TYPE_CHECKING:
     from rendezvous_raft.interceptor.dev import DevReplicas
@@ -32,10 +32,6 @@ if TYPE_CHECKING:
 WATCH_S = 0.5
 """How often `--dev` asks its replicas whether they serve."""
 QUIET_START_S = 15.0
-_CHOSEN_BY_DEV = (
-    *("name", "region", "members", "join", "app_address", "app_port"),
-    *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
-)
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 
 EPILOG = examples(
@@ -261,22 +257,19 @@ def _skip(session: Session, settings: ReplicaConfig, index: int) -> None:
 def _dev_replicas(
     settings: ReplicaConfig, command: tuple[str, ...], *, count: int, base_port: int
 ) -> DevReplicas:
-    from rendezvous_raft.interceptor.dev import DevReplicas  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.interceptor.dev import DevReplicas, shared_settings  # noqa: PLC0415 - slow
 
-    given = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True)
-    if chosen := [name for name in _CHOSEN_BY_DEV if name in given]:
-        raise click.UsageError(f"--dev chooses {', '.join(chosen)} itself")
-    if settings.app_template:
-        given["app_template"] = str(settings.app_template.absolute())
-    given.setdefault("check_late_writes", True)
+    try:
+        shared = shared_settings(settings)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
     return DevReplicas(
-        command, directory=settings.directory, count=count, base_port=base_port, settings=given
+        command, directory=settings.directory, count=count, base_port=base_port, settings=shared
     )
 
 
 async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> None:
     """Runs the replicas until a signal arrives."""
-    from rendezvous_raft.cli.dev import stop_event  # noqa: PLC0415 - loads slowly
     from rendezvous_raft.devcluster.node_process import NodeFailed  # noqa: PLC0415
     from rendezvous_raft.interceptor.application import CANNOT_START  # noqa: PLC0415
     from rendezvous_raft.interceptor.dev import Unusable  # noqa: PLC0415
@@ -347,9 +340,6 @@ async def _watch(
     session: Session, replicas: DevReplicas, started: asyncio.Event, verdict: Verdict
 ) -> None:
     """Says when a replica leaves the service or returns, and when answers differ."""
-    from rendezvous_raft.devcluster.node_process import fetch_readiness  # noqa: PLC0415
-    from rendezvous_raft.interceptor.dev import failed_checks  # noqa: PLC0415
-
     with suppress(TimeoutError):
         await asyncio.wait_for(started.wait(), QUIET_START_S)
     said = {one.url: "serves" for one in replicas.replicas}
@@ -358,13 +348,8 @@ async def _watch(
         for line in await verdict.collect():
             _say(session, line)
         for one in replicas.replicas:
-            is_ready, page = await fetch_readiness(one.http_address)
-            text = "serves" if is_ready else f"is out of service: {failed_checks(page)}"
-            if is_ready and (source := verdict.states.get(one.url, {}).get("forwards_to")):
-                text = f"differs, and forwards its clients to {source}"
-            if not (one.process.running or "[+]" in page):
-                again = ("rendezvous", "replicate", "-c", str(one.config_file), "--")
-                text = f"has exited. To restart it: {shlex.join((*again, *replicas.command))}"
+            source = verdict.states.get(one.url, {}).get("forwards_to")
+            text = await replicas.condition_of(one, forwards_to=source)
             if said[one.url] != text:
                 said[one.url] = text
                 _say(session, f"{one.process.name} {text}")

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import click
 
-from rendezvous_raft.admin.failures import in_plain_words
 from rendezvous_raft.admin.json_values import fields_of, to_json
-from rendezvous_raft.admin.members import mapped_shards
 from rendezvous_raft.admin.request_report import RequestReport, report_of_all_nodes
+from rendezvous_raft.admin.requests import (
+    CloseOutcome,
+    Listing,
+    Selection,
+    close_all,
+    list_requests,
+    open_branches,
+)
 from rendezvous_raft.cli.options import (
     freshness_options,
     revision_text,
@@ -34,29 +38,19 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
-from rendezvous_raft.client import AsyncClient, CloseSpec
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.results import (
-    BranchDescription,
     CheckResult,
     Dependencies,
     RegionStatuses,
     RegisterRequestResult,
-    RequestDescription,
-    RequestPage,
     RequestSummary,
     ScopeDescription,
 )
-from rendezvous_raft.context import current_context, use_context
-from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
-from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
-from rendezvous_raft.protocol.shard_map import HOME, Shard
-from rendezvous_raft.types import Consistency, Status, identity_text
+from rendezvous_raft.types import Consistency, Status
 
 LIST_MAX = 10_000
 SERVICES_SHOWN_MAX = 2
-PAGE_MAX = 1_000
-"""Requests that a node returns at once."""
 
 
 @click.group()
@@ -203,32 +197,24 @@ def list_(
 
     Exit status 1: a shard does not answer, so the list has only the requests of the others.
     """
-    session, listing = session_of(ctx), _Listing(limit)
-
-    async def work() -> None:
-        async with session.connect(session.endpoints) as client:
-            is_sharded = (await client.shard_map(timeout=timeout)).version
-            shards = await mapped_shards(session) if is_sharded else ()
-            if shard not in {"", HOME, *(one.name for one in shards)}:
-                raise InvalidArgument.for_field("--shard", f"no shard is named {shard!r}")
-            ask = partial(
-                client.list_requests,
-                status=Status(status) if status else None,
-                service=service,
-                timeout=timeout,
-                consistency=consistency,
-                min_revision=min_revision,
-            )
-            if shard or len(shards) < 2:
-                await listing.add(partial(ask, shard=shard), page_token)
-            else:
-                await listing.add_shards(ask, shards, page_token)
-
-    run(session, work, writes=False)
+    session = session_of(ctx)
+    work = partial(
+        list_requests,
+        session,
+        limit=limit,
+        timeout_s=timeout,
+        status=Status(status) if status else None,
+        service=service,
+        shard=shard,
+        page_token=page_token,
+        consistency=consistency,
+        min_revision=min_revision,
+    )
+    listing = run(session, work, writes=False)
     _print_list(session, listing)
 
 
-def _print_list(session: Session, listing: _Listing) -> None:
+def _print_list(session: Session, listing: Listing) -> None:
     found, next_token, missing = listing.found, listing.next_token, listing.missing
     rows = tuple(
         (
@@ -280,51 +266,6 @@ def _list_lines(found: Sequence[RequestSummary]) -> list[str]:
         for summary in found
     )
     return table_lines(Table(("request", "status", "open", "age", "services"), rows))
-
-
-@dataclass(slots=True)
-class _Listing:
-    """Collects up to `limit` requests."""
-
-    limit: int
-    found: list[RequestSummary] = field(default_factory=list[RequestSummary])
-    next_token: str = ""
-    """Continues the list. Empty: there are no more."""
-    missing: dict[str, str] = field(default_factory=dict[str, str])
-    """Why each of these shards has not answered."""
-
-    async def add(self, ask: Callable[..., Awaitable[RequestPage]], token: str) -> None:
-        """Adds the pages from a token on."""
-        while room := max(0, self.limit - len(self.found)):
-            page = await ask(page_size=min(room, PAGE_MAX), page_token=token)
-            self.found += page.requests
-            if not (token := page.next_page_token):
-                break
-        self.next_token = token
-
-    async def add_shards(
-        self, ask: Callable[..., Awaitable[RequestPage]], shards: Sequence[Shard], token: str
-    ) -> None:
-        """Adds each shard that answers. A token is `SHARD:TOKEN`, as that of a node."""
-        first, _, token = token.partition(":") if ":" in token else (HOME, "", token)
-        names, context = [one.name for one in shards], current_context()
-        if first not in names:
-            raise InvalidArgument.for_field("--page-token", "its shard has retired; start again")
-        for shard in shards[names.index(first) :]:
-            if len(self.found) < self.limit:
-                # A revision means something only in the shard that it is from.
-                is_own = context and context.cluster_identity == identity_text(shard.identity)
-                there = partial(ask, shard=shard.name, **({} if is_own else {"min_revision": None}))
-                try:
-                    with nullcontext() if is_own else use_context(None):
-                        await self.add(there, token)
-                except Unavailable as error:
-                    in_plain_words(error)
-                    self.missing[shard.name] = error.message
-                if not (token := self.next_token):
-                    continue
-            self.next_token = f"{shard.name}:{token}"
-            return
 
 
 @request.command(epilog=examples("rendezvous request check r1 --service post-storage --region us"))
@@ -475,43 +416,6 @@ def dependencies(
     session.print_answer(result, Table(("service", "dependence"), tuple(rows)))
 
 
-@dataclass(frozen=True, slots=True)
-class _Selection:
-    """Which open branches of a request to close, and where."""
-
-    request_id: str
-    services: tuple[str, ...]
-    """Empty: all services."""
-    region: str
-    """Empty: all regions, and global branches."""
-
-    def closes(self, description: RequestDescription) -> list[CloseSpec]:
-        """Returns the closes for the selected branches of a description."""
-        return [
-            CloseSpec(branch.branch_id, self.region, not self.region, description.request_id)
-            for branch in description.branches
-            if self._includes(branch)
-        ]
-
-    def _includes(self, branch: BranchDescription) -> bool:
-        if branch.status is not Status.OPEN:
-            return False
-        if self.services and branch.service not in self.services:
-            return False
-        open_in = (part.region for part in branch.regions if part.status is Status.OPEN)
-        return not self.region or self.region in open_in
-
-
-@dataclass(slots=True)
-class _CloseOutcome:
-    """What `request close` has done."""
-
-    closed: list[str] = field(default_factory=list)
-    failures: list[tuple[str, RendezvousError]] = field(default_factory=list)
-    revision: int = 0
-    cluster_identity: str = ""
-
-
 CLOSE_EPILOG = examples(
     "rendezvous request close r1 --all-regions",
     "rendezvous request close r1 --region us --service post-storage --yes",
@@ -558,76 +462,20 @@ def close(
     if bool(region) == all_regions:
         raise click.UsageError("give either --region NAME or --all-regions")
     session = session_of(ctx)
-    selection = _Selection(request_id, services, region)
-
-    async def look() -> RequestDescription:
-        async with session.connect(session.endpoints) as client:
-            return await _open_branches(client, request_id, timeout)
-
-    description = run(session, look, writes=False)
+    selection = Selection(request_id, services, region)
+    description = run(session, lambda: open_branches(session, request_id, timeout), writes=False)
     if (closes := selection.closes(description)) and not yes:
         count = f"{len(closes)} of {len(description.branches)}"
         where = f"in region {region}" if region else "in all regions"
         confirm(session, f"Close {count} open branches of {request_id} {where}?")
-    outcome = _close_all(ctx, closes, description, timeout_s=timeout)
+    work = partial(close_all, session, closes, description, timeout_s=timeout, note=session.note)
+    outcome = run(session, work, writes=True, again=same_command(ctx))
     _print_outcome(session, request_id, outcome)
     if outcome.failures:
         ctx.exit(ExitCode.FAILED)
 
 
-async def _open_branches(
-    client: AsyncClient, request_id: str, timeout_s: float
-) -> RequestDescription:
-    """Returns a description with the open branches of all pages."""
-    branches: list[BranchDescription] = []
-    page_token = ""
-    while True:
-        page = await client.describe_request(
-            request_id,
-            open_only=True,
-            page_token=page_token,
-            timeout=timeout_s,
-            consistency=Consistency.LINEARIZABLE,
-        )
-        branches += page.branches
-        page_token = page.next_page_token
-        if not page_token:
-            return replace(page, branches=tuple(branches))
-
-
-def _close_all(
-    ctx: click.Context,
-    closes: Sequence[CloseSpec],
-    description: RequestDescription,
-    *,
-    timeout_s: float,
-) -> _CloseOutcome:
-    """Closes branches, as many in one call as a call may contain."""
-    session = session_of(ctx)
-
-    async def work() -> _CloseOutcome:
-        outcome = _CloseOutcome(
-            revision=description.revision, cluster_identity=description.cluster_identity
-        )
-        async with session.connect(session.endpoints) as client:
-            for start in range(0, len(closes), BRANCHES_PER_CALL_MAX):
-                part = closes[start : start + BRANCHES_PER_CALL_MAX]
-                answer = await client.close_branches(part, timeout=timeout_s)
-                outcome.revision = answer.revision
-                outcome.cluster_identity = answer.cluster_identity
-                for spec, one in zip(part, answer.results, strict=True):
-                    if one.failure is None:
-                        outcome.closed.append(spec.branch_id)
-                    else:
-                        outcome.failures.append((spec.branch_id, one.failure))
-                if start + len(part) < len(closes):
-                    session.note(f"closed so far: {len(outcome.closed)}")
-        return outcome
-
-    return run(session, work, writes=True, again=same_command(ctx))
-
-
-def _print_outcome(session: Session, request_id: str, outcome: _CloseOutcome) -> None:
+def _print_outcome(session: Session, request_id: str, outcome: CloseOutcome) -> None:
     answer = {
         "request_id": request_id,
         "closed": outcome.closed,

@@ -13,12 +13,13 @@ from typing import Any
 
 import click
 
-from rendezvous_raft.admin.scaling.ceilings import UNITS, Ceilings
+from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.admin.scaling.metrics import ScalerMetrics, served
-from rendezvous_raft.admin.scaling.policy import Policy, instances
-from rendezvous_raft.admin.scaling.prometheus import NoMetrics, Prometheus
+from rendezvous_raft.admin.scaling.plan import plan_needs
+from rendezvous_raft.admin.scaling.policy import Policy
+from rendezvous_raft.admin.scaling.prometheus import Prometheus
 from rendezvous_raft.admin.scaling.providers import CommandProvider, LocalProvider, Provider
-from rendezvous_raft.admin.scaling.scaler import Scaler, shards_of
+from rendezvous_raft.admin.scaling.scaler import Scaler
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -35,7 +36,7 @@ from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.protocol.limits import SHARDS_MAX
 from rendezvous_raft.settings.addresses import Address
-from rendezvous_raft.types import identity_text
+from rendezvous_raft.system.signals import cancelled_by
 
 _Decorator = Callable[[Any], Any]
 
@@ -135,23 +136,9 @@ def plan(
     Exit status 1: the metrics of a shard are missing, so more may be needed.
     """
     session, source = session_of(ctx), Prometheus(prometheus, window_s=window)
-    home = run(session, ShardAdmin(session.connect, session.endpoints).describe, writes=False)
-    try:
-        shards = shards_of(home, run(session, source.shard_loads, writes=False))
-        others = run(
-            session, lambda: source.other_loads(identity_text(home.identity)), writes=False
-        )
-    except NoMetrics as error:
-        next_step = "check --prometheus"
-        raise fail(session, str(error), next_step=next_step, exit_code=ExitCode.FAILED) from None
-    found = {"shard": (len(shards.active), None if shards.silent else shards.load)}
-    found |= {kind: (len(loads), sum(loads) if loads else None) for kind, loads in others.items()}
-    needs = []
-    for kind, (running, load) in found.items():
-        ceiling = ceilings.by_kind.get(kind)
-        needed = None if load is None or ceiling is None else instances(load, ceiling, target)
-        figures = {"load": load, "ceiling": ceiling, "running": running, "needed": needed}
-        needs.append({"kind": kind, "unit": f"{UNITS[kind]}/s", **figures})
+    shards, needs = run(
+        session, lambda: plan_needs(session, source, ceilings, target), writes=False
+    )
     each = [{"shard": name, "load": load} for name, load in shards.loads.items()]
     session.print_answer({"needs": needs, "shards": each}, _table(needs), _table(each), lines=needs)
     if shards.silent:
@@ -283,7 +270,5 @@ async def _serve(
         except OSError as error:
             message, next_step = f"cannot listen on {address}: {error}", "change --http-address"
             raise fail(session, message, next_step=next_step, exit_code=ExitCode.FAILED) from None
-        running = asyncio.create_task(scaler.run())
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
-        with suppress(asyncio.CancelledError):
-            await running
+        with cancelled_by(signal.SIGTERM), suppress(asyncio.CancelledError):
+            await scaler.run()

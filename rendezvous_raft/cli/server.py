@@ -22,6 +22,7 @@ from rendezvous_raft.cli.session import (
     examples,
     fail,
     output_options,
+    reported,
     session_of,
 )
 from rendezvous_raft.cli.settings import (
@@ -198,10 +199,10 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
     The other members must have a leader without this node. Never do this on a majority of the
     members at the same time: acknowledged writes could be lost.
     """
-    from rendezvous_raft.cli.machines import load_member  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.admin.data_directory import DataDirectory, load_member  # noqa: PLC0415
 
     session = session_of(ctx)
-    node_config, kind = load_member(session, config, overrides)
+    node_config = load(session, load_member, config, overrides)
     if node_config.data_dir is None or not node_config.members:
         raise fail(
             session,
@@ -214,26 +215,9 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
             session,
             f"Move the files in {node_config.data_dir} aside, and let {node_config.name} rejoin?",
         )
-    from rendezvous_raft.replication.raft.log.files import StorageError  # noqa: PLC0415
-    from rendezvous_raft.replication.raft.log.metadata import Owner  # noqa: PLC0415
-    from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin  # noqa: PLC0415
-
-    owner = Owner(node_config.cluster_id, node_config.name, kind.name)
-    try:
-        done = prepare_rejoin(node_config.data_dir, owner)
-    except (StorageError, OSError) as error:
-        raise fail(
-            session,
-            str(error),
-            next_step="stop the node, check --config and the permissions of the data directory, and"
-            " run the command again",
-            exit_code=ExitCode.FAILED,
-            effect="nothing was changed"
-            if isinstance(error, StorageError)
-            else "no file was deleted, but some may have been moved, and the node has no vote",
-        ) from None
-    kept = None if done.kept is None else str(done.kept)
-    fields = {"data_dir": str(node_config.data_dir), "kept": kept}
+    with reported(session):
+        kept = DataDirectory(node_config).rejoin()
+    fields = {"data_dir": str(node_config.data_dir), "kept": None if kept is None else str(kept)}
     row = tuple(str(value or "") for value in fields.values())
     session.print_answer(fields, Table(tuple(fields), (row,)))
     session.note("start the node now; it copies the data from the other members, then votes again")

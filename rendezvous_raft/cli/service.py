@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from rendezvous_raft.admin.members import shards_at, target_for
+from rendezvous_raft.admin.shards import forget_service
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, fail, run, session_of, shared_options
@@ -61,16 +61,7 @@ def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float | No
     forget it.
     """
     session = session_of(ctx)
-
-    async def work() -> tuple[str, ...]:
-        forgotten: dict[str, None] = {}
-        for one in [target_for(session, shard) for shard in await shards_at(session)] or [session]:
-            async with one.connect(one.endpoints) as client:
-                found = await client.forget_service(name, region=region, timeout=timeout)
-            forgotten |= dict.fromkeys(found)
-        return tuple(forgotten)
-
-    regions = run(session, work, writes=True)
+    regions = run(session, lambda: forget_service(session, name, region, timeout), writes=True)
     if not regions:
         place = f" in the region {region!r}" if region else ""
         raise fail(

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
 
 import click
 
-from rendezvous_raft import errors
-from rendezvous_raft.admin.members import shards_at
-from rendezvous_raft.cli.options import DURATION
+from rendezvous_raft.admin import shards
+from rendezvous_raft.cli.options import CALL_TIMEOUT_S, DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import Session, confirm, examples, run, session_of, shared_options
-from rendezvous_raft.protocol.shard_map import HOME, Endpoint, Shard, ShardState
+from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.protocol.shard_map import Shard, ShardState
 from rendezvous_raft.types import identity_text
-
-if TYPE_CHECKING:
-    from rendezvous_raft.client.shard_admin import ShardAdmin
 
 _timeout_option = click.option(
     "--timeout",
     type=DURATION,
+    default=CALL_TIMEOUT_S,
     help="Give up when a shard does not answer for this time, such as 500ms.  [default: 10s]",
 )
 
@@ -38,37 +36,17 @@ def shard() -> None:
 @_timeout_option
 @shared_options
 @click.pass_context
-def list_shards(ctx: click.Context, /, *, with_retired: bool, timeout: float | None) -> None:
+def list_shards(ctx: click.Context, /, *, with_retired: bool, timeout: float) -> None:
     """List the shards with their states and sizes."""
-    import asyncio  # noqa: PLC0415 - slow to load
-
     session = session_of(ctx)
-    admin = _admin(session, timeout)
-
-    async def measured(one: Shard) -> dict[str, object]:
-        entry = _entry(one) | {"requests": None, "branches_open": None, "problem": ""}
-        if one.state is ShardState.RETIRED:
-            return entry
-        try:
-            found = await admin.describe_shard(one)
-        except errors.RendezvousError as error:
-            return entry | {"problem": error.message}
-        if found.identity != one.identity:
-            return entry | {"problem": "it has another identity; after a restore, add it again"}
-        return entry | {"requests": found.requests, "branches_open": found.branches_open}
-
-    async def work() -> list[dict[str, object]]:
-        try:
-            home = await admin.describe()
-        except errors.Unavailable:
-            if not (copied := await shards_at(session)):  # another shard has a copy of the map
-                raise
-            return await asyncio.gather(*map(measured, copied))
-        endpoints = tuple(map(Endpoint, session.endpoint_list))
-        shards = home.map.shards or (Shard(HOME, ShardState.ACTIVE, home.identity, endpoints),)
-        return await asyncio.gather(*map(measured, shards + (home.retired if with_retired else ())))
-
-    entries = run(session, work, writes=False)
+    work = partial(
+        shards.list_shards, session, with_retired=with_retired, timeout_s=timeout or CALL_TIMEOUT_S
+    )
+    entries = [
+        _entry(one.shard)
+        | {"requests": one.requests, "branches_open": one.branches_open, "problem": one.problem}
+        for one in run(session, work, writes=False)
+    ]
     columns = ("name", "state", "requests", "branches_open", "cluster_identity", "endpoints")
     rows = tuple(tuple(_cell(entry[column]) for column in columns) for entry in entries)
     table = Table(("shard", "state", "requests", "open", "identity", "endpoints"), rows)
@@ -84,6 +62,7 @@ def list_shards(ctx: click.Context, /, *, with_retired: bool, timeout: float | N
 @click.option(
     "--monitor-timeout",
     type=DURATION,
+    default=60.0,
     help="How long to wait until the monitors have subscribed.  [default: 60s]",
 )
 @click.option("--force", is_flag=True, help="Accept a shard that a restored home does not know.")
@@ -96,9 +75,9 @@ def add(
     *,
     name: str,
     nodes: str,
-    monitor_timeout: float | None,
+    monitor_timeout: float,
     force: bool,
-    timeout: float | None,
+    timeout: float,
 ) -> None:
     """Make a new, unused cluster a shard.
 
@@ -108,8 +87,10 @@ def add(
     A shard with another cluster_id, or with weaker TLS, roles or revocation, is refused.
     """
     session = session_of(ctx)
-    admin, wait_s = _admin(session, timeout), 60.0 if monitor_timeout is None else monitor_timeout
-    added = run(session, lambda: admin.add(name, nodes, timeout_s=wait_s, force=force), writes=True)
+    admin = _admin(session, timeout)
+    added = run(
+        session, lambda: admin.add(name, nodes, timeout_s=monitor_timeout, force=force), writes=True
+    )
     _print(session, added)
 
 
@@ -118,7 +99,7 @@ def add(
 @_timeout_option
 @shared_options
 @click.pass_context
-def drain(ctx: click.Context, /, *, name: str, timeout: float | None) -> None:
+def drain(ctx: click.Context, /, *, name: str, timeout: float) -> None:
     """Send no new requests to a shard.
 
     It keeps serving the requests that it has, and shrinks as they expire.
@@ -134,9 +115,7 @@ def drain(ctx: click.Context, /, *, name: str, timeout: float | None) -> None:
 @_timeout_option
 @shared_options
 @click.pass_context
-def remove(
-    ctx: click.Context, /, *, name: str, force: bool, yes: bool, timeout: float | None
-) -> None:
+def remove(ctx: click.Context, /, *, name: str, force: bool, yes: bool, timeout: float) -> None:
     """Hand a shard over to the home shard, which then answers for its requests.
 
     Calls for these requests block during the hand-over. To keep it short, drain the shard some
@@ -151,10 +130,8 @@ def remove(
     session.note(f"You can stop the nodes of {name} and delete their data.")
 
 
-def _admin(session: Session, timeout: float | None) -> ShardAdmin:
-    from rendezvous_raft.client.shard_admin import ShardAdmin  # noqa: PLC0415 - loads grpc
-
-    return ShardAdmin(session.connect, session.endpoints, timeout_s=timeout or 10.0)
+def _admin(session: Session, timeout: float) -> ShardAdmin:
+    return ShardAdmin(session.connect, session.endpoints, timeout_s=timeout or CALL_TIMEOUT_S)
 
 
 def _entry(one: Shard) -> dict[str, object]:

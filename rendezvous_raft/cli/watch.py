@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import aclosing
-from typing import TypeVar
 
 import click
 
-from rendezvous_raft.admin.failures import reason_at
 from rendezvous_raft.admin.request_report import RequestReport
+from rendezvous_raft.admin.requests import resumed
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import OutputFormat, print_columns, print_json_line, print_text
 from rendezvous_raft.cli.request_views import (
@@ -23,19 +22,13 @@ from rendezvous_raft.cli.request_views import (
     tree_lines,
 )
 from rendezvous_raft.cli.session import ExitCode, Session, examples, run, session_of, shared_options
-from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.results import (
     RequestDescription,
     SubscriptionEvent,
     SubscriptionEventKind,
 )
-from rendezvous_raft.errors import Disconnected, RendezvousError, Unavailable
 from rendezvous_raft.types import Status
 
-T = TypeVar("T")
-
-RESUME_PAUSE_S = 0.5
-"""Pause before a stream that has ended is opened again."""
 OPEN_REMEMBERED_MAX = 1_000_000
 """Open branches to remember, to find out which ones closed between two streams."""
 
@@ -138,47 +131,6 @@ async def _within(watching: Awaitable[None], timeout_s: float | None) -> bool:
     return True
 
 
-async def _resumed(
-    session: Session,
-    open_stream: Callable[[AsyncClient], AsyncGenerator[T]],
-    reopened: Callable[[], None] = lambda: None,
-) -> AsyncGenerator[T]:
-    """Yields what a stream delivers, and opens a new stream when it fails.
-
-    If the node failed or refused the call, the new stream begins at the next endpoint.
-
-    Args:
-        session: Has the endpoints.
-        open_stream: Opens the stream at one node.
-        reopened: Called before each new stream.
-
-    Raises:
-        RendezvousError: The error is not retryable, or one stream at each endpoint has failed
-            without delivering anything.
-    """
-    endpoints = session.endpoint_list
-    index = silent = 0
-    while True:
-        endpoint, delivered = endpoints[index], False
-        try:
-            async with session.connect(endpoint) as client, aclosing(open_stream(client)) as items:
-                async for item in items:
-                    delivered = True
-                    yield item
-            return
-        except RendezvousError as error:
-            silent = 0 if delivered else silent + 1
-            if not error.retryable or silent >= len(endpoints):
-                raise
-            if silent or isinstance(error, Unavailable | Disconnected):
-                index = (index + 1) % len(endpoints)
-            reason = reason_at(endpoint, error)
-            session.note(f"{endpoint}: {reason}; reconnecting to {endpoints[index]}")
-        if not silent:
-            await asyncio.sleep(RESUME_PAUSE_S)
-        reopened()
-
-
 class RequestWatcher:
     """Prints a request and then its changes."""
 
@@ -193,11 +145,12 @@ class RequestWatcher:
 
         The first description of a new stream shows what changed since the previous one ended.
         """
-        stream = _resumed(
+        stream = resumed(
             self._session,
             lambda client: client.watch_request(
                 request_id, await_registration=await_registration_s
             ),
+            self._session.note,
         )
         async with aclosing(stream) as descriptions:
             async for description in descriptions:
@@ -247,9 +200,10 @@ class ServiceWatcher:
         watch then opens a new one. It does not print open branches twice, and it prints those that
         closed in the meantime.
         """
-        stream = _resumed(
+        stream = resumed(
             self._session,
             lambda client: client.subscribe(service, region, tags=tags, observe_only=True),
+            self._session.note,
             self._expect_new_list,
         )
         async with aclosing(stream) as events:

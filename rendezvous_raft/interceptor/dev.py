@@ -6,6 +6,7 @@ import asyncio
 import fcntl
 import json
 import os
+import shlex
 import socket
 import sys
 import time
@@ -24,11 +25,16 @@ from rendezvous_raft.devcluster.node_process import (
     fetch_status,
 )
 from rendezvous_raft.interceptor.application import CANNOT_START, located, reserve_port
+from rendezvous_raft.interceptor.settings import ReplicaConfig
 
 HOST = "127.0.0.1"
 START_S_MAX = 3_600.0
 """Only a bound: a replica gives up on its application after `app_start_timeout_s`."""
 _CONFIG = "replica.toml"
+_CHOSEN_BY_DEV = (
+    *("name", "region", "members", "join", "app_address", "app_port"),
+    *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
+)
 
 
 class Unusable(OSError):
@@ -113,6 +119,16 @@ class DevReplicas:
         self.replicas.append(self._prepare(member, address, self._members))
         await self.replicas[-1].process.start()
         return member
+
+    async def condition_of(self, replica: DevReplica, *, forwards_to: str | None) -> str:
+        """Returns whether a replica serves, or why not, in words that follow its name."""
+        is_ready, page = await fetch_readiness(replica.http_address)
+        if not (replica.process.running or "[+]" in page):
+            again = ("rendezvous", "replicate", "-c", str(replica.config_file), "--")
+            return f"has exited. To restart it: {shlex.join((*again, *self.command))}"
+        if not is_ready:
+            return f"is out of service: {failed_checks(page)}"
+        return f"differs, and forwards its clients to {forwards_to}" if forwards_to else "serves"
 
     def _claim_directory(self) -> None:
         """Locks the directory, and checks that a cluster in it has the requested size."""
@@ -204,6 +220,16 @@ class DevReplicas:
 
     async def _stop(self) -> None:
         await asyncio.gather(*(replica.process.stop() for replica in self.replicas))
+
+
+def shared_settings(settings: ReplicaConfig) -> dict[str, object]:
+    """Returns the settings for `DevReplicas`. Raises `ValueError` for those that it chooses."""
+    given = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+    if chosen := [name for name in _CHOSEN_BY_DEV if name in given]:
+        raise ValueError(f"--dev chooses {', '.join(chosen)} itself")
+    if settings.app_template:
+        given["app_template"] = str(settings.app_template.absolute())
+    return {"check_late_writes": True, **given}
 
 
 def failed_checks(page: str) -> str:

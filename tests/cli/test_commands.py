@@ -188,7 +188,7 @@ def test_members_that_moved_are_asked_at_their_newest_address(
 def test_a_leader_that_moved_is_found_at_an_endpoint(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
     """Every member list names the old address of the leader."""
     moved = (member("n1", "eu", "127.0.0.1:1"), *MEMBERS[1:])
     cluster.statuses = {
@@ -251,10 +251,10 @@ def test_health_can_wait_until_all_are_healthy(
     healthy = cluster.statuses["127.0.0.1:7610"]
     cluster.statuses["127.0.0.1:7610"] = NoLeader("refused")
 
-    def recover(_seconds: float) -> None:
+    async def recover(_seconds: float) -> None:
         cluster.statuses["127.0.0.1:7610"] = healthy
 
-    monkeypatch.setattr("time.sleep", recover)
+    monkeypatch.setattr("asyncio.sleep", recover)
     assert invoke("check", "health", "--wait", "1h").exit_code == ExitCode.OK
 
 
@@ -326,7 +326,7 @@ def test_transfer_to_the_leader_does_nothing(invoke: Invoke, cluster: FakeCluste
 def test_transfer_without_a_leader_exits_3(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
     for address, known in list(cluster.statuses.items()):
         cluster.statuses[address] = status(known.name, leader="")
     assert invoke("cluster", "transfer-leader").exit_code == ExitCode.UNREACHABLE

@@ -35,7 +35,7 @@ async def collect(reply, tls=None, context=None):
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        member = bundle._Member(MemberAnswer("", "n1", "eu", None), address, "n1")
+        member = bundle.Member(MemberAnswer("", "n1", "eu", None), address, "n1")
         await bundle._collect_pages(member, tls or ClientTlsFiles())
     return member
 

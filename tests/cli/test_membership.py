@@ -40,7 +40,7 @@ def test_members_are_shown_as_the_leader_sees_them(invoke: Invoke) -> None:
 def test_without_a_leader_they_exit_3(
     invoke: Invoke, cluster: FakeCluster, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
     cluster.statuses.clear()
     assert invoke(f"cluster {command}").exit_code == ExitCode.UNREACHABLE
 
@@ -48,7 +48,7 @@ def test_without_a_leader_they_exit_3(
 def test_add_asks_the_leader_and_waits_for_the_vote(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
     cluster.answers["add_member"] = None
     leader = "127.0.0.1:7600"
     cluster.statuses[leader] = [
@@ -68,8 +68,8 @@ def test_add_asks_the_leader_and_waits_for_the_vote(
 def test_add_says_why_the_new_member_cannot_be_reached(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.UNREACHED_S_MAX", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.UNREACHED_S_MAX", 0.0)
     cluster.answers["add_member"] = None
     *known, new = with_n4(Standing.JOINING)
     new = replace(new, connected=False, problem="h:3: connection refused")
@@ -86,7 +86,7 @@ def test_an_order_follows_the_leadership(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A leader that shall be removed hands over first."""
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
     cluster.answers["remove_member"] = [errors.Unavailable("ask n2", leader="n2"), None]
     outcome = invoke("cluster remove n1 --yes")
     assert outcome.exit_code == ExitCode.OK
@@ -96,7 +96,7 @@ def test_an_order_follows_the_leadership(
 def test_a_transfer_waits_for_an_election(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rendezvous_raft.cli.cluster.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
     cluster.statuses["127.0.0.1:7600"] = [status(leader="")] * 3 + [status()]
     assert invoke("cluster transfer-leader n2").exit_code == ExitCode.OK
     assert cluster.count("transfer_leadership") == 1

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from fake_cluster import FOREVER, MOMENT, FakeCluster, Invoke, description
 
-from rendezvous_raft.cli import watch as watch_command
 from rendezvous_raft.cli.request_views import ChangeKind, changes
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.client import results
@@ -32,7 +31,7 @@ SERVICE = "watch --service post-storage --region us"
 
 @pytest.fixture(autouse=True)
 def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_command, "RESUME_PAUSE_S", 0)
+    monkeypatch.setattr("rendezvous_raft.admin.requests.RESUME_PAUSE_S", 0)
 
 
 def event(kind: SubscriptionEventKind, branch_id: str = "b1") -> SubscriptionEvent:

@@ -295,7 +295,7 @@ async def test_the_debug_bundle_notices_tls(keys: Keys) -> None:
     files = ClientTlsFiles(*map(str, (keys.authority.file, viewer.certificate, viewer.key)))
     async with serving(keys) as server:
         answer = MemberAnswer("", "n1", "eu", None)
-        trusted, plain = (bundle._Member(answer, server.http_address, "n1") for _ in range(2))
+        trusted, plain = (bundle.Member(answer, server.http_address, "n1") for _ in range(2))
         await bundle._collect_pages(trusted, files)
         await bundle._collect_pages(plain, ClientTlsFiles())
     assert set(trusted.files) == set(bundle.FILES) - {bundle.STATUS}

@@ -11,7 +11,7 @@ from typing import Any, Self, TypeVar
 
 import click
 
-from rendezvous_raft.cli.dev import STOP_SIGNALS, parse_latencies, parse_names
+from rendezvous_raft.cli.dev import parse_latencies, parse_names
 from rendezvous_raft.cli.session import ExitCode, Session, fail
 from rendezvous_raft.devcluster.directories import temporary_directory
 from rendezvous_raft.devcluster.node_process import NodeFailed
@@ -19,6 +19,7 @@ from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.lab.stores.geo import POSTS_MAX, GeoStoreError
 from rendezvous_raft.lab.trial import Progress
+from rendezvous_raft.system.signals import on_signals
 
 DEFAULT_RTT_MS = {"eu-us": 80.0, "eu-ap": 160.0, "us-ap": 140.0}
 OTHER_RTT_MS = 80.0
@@ -180,9 +181,8 @@ async def _run_until_signal(work: Awaitable[_Result]) -> _Result:
             running.cancel()
         received.append(signal_)
 
-    for signal_ in STOP_SIGNALS:
-        loop.add_signal_handler(signal_, stop, signal_)
-    await asyncio.wait((running,))
+    with on_signals(stop):
+        await asyncio.wait((running,))
     if received:
         if not running.cancelled():
             running.exception()  # otherwise asyncio prints it, because nobody has asked for it
