@@ -41,39 +41,40 @@ class LazyCommand:
     """Text in the list of commands."""
 
 
-_RUN = "Run"
-_USE = "Requests and branches"
+_PROTECT = "Protect an application"
+_TRY = "Try it on this machine"
+_RUN = "Run a cluster"
 _OPERATE = "Operate a cluster"
-_FILES = "Inspect files"
+_USE = "Requests and branches"
 _OTHER = "Other"
 
 COMMANDS = (
     LazyCommand(
-        "demo",
-        "rendezvous_raft.lab.commands.demo:demo",
-        _RUN,
-        "Show the inconsistent reads that Rendezvous prevents.",
-    ),
-    LazyCommand(
-        "bench",
-        "rendezvous_raft.lab.commands.bench:bench",
-        _RUN,
-        "Measure a cluster, and what it adds to real datastores.",
-    ),
-    LazyCommand(
         "init",
         "rendezvous_raft.cli.init:init",
-        _RUN,
+        _PROTECT,
         "Write the settings for your database and its replicas.",
+    ),
+    LazyCommand(
+        "run",
+        "rendezvous_raft.cli.run:run",
+        _PROTECT,
+        "Run an application whose writes are tracked, and whose reads wait.",
     ),
     LazyCommand(
         "doctor",
         "rendezvous_raft.cli.doctor:doctor",
-        _RUN,
+        _PROTECT,
         "Try the path of a write, and name what is missing.",
     ),
     LazyCommand(
-        "dev", "rendezvous_raft.cli.dev:dev", _RUN, "Run a development cluster on this machine."
+        "demo",
+        "rendezvous_raft.lab.commands.demo:demo",
+        _TRY,
+        "Show the inconsistent reads that Rendezvous prevents.",
+    ),
+    LazyCommand(
+        "dev", "rendezvous_raft.cli.dev:dev", _TRY, "Run a development cluster on this machine."
     ),
     LazyCommand(
         "server",
@@ -82,28 +83,67 @@ COMMANDS = (
         "Run a node, or recover one whose files are damaged.",
     ),
     LazyCommand(
-        "gateway",
-        "rendezvous_raft.cli.gateway:gateway",
-        _RUN,
-        "Run a gateway: it collects the calls of many clients into streams.",
-    ),
-    LazyCommand(
         "monitor",
         "rendezvous_raft.cli.monitor:monitor",
         _RUN,
         "Run a monitor: it closes branches when their data is visible.",
     ),
     LazyCommand(
-        "run",
-        "rendezvous_raft.cli.run:run",
+        "gateway",
+        "rendezvous_raft.cli.gateway:gateway",
         _RUN,
-        "Run an application whose writes are tracked, and whose reads wait.",
+        "Run a gateway: it collects the calls of many clients into streams.",
     ),
     LazyCommand(
-        "replicate",
-        "rendezvous_raft.cli.replicate:replicate",
-        _RUN,
-        "Replicate an HTTP service, so that it survives the loss of a machine.",
+        "cluster",
+        "rendezvous_raft.cli.cluster:cluster",
+        _OPERATE,
+        "Create, show and recover a cluster; change its members or leader.",
+    ),
+    LazyCommand(
+        "check",
+        "rendezvous_raft.cli.cluster:check",
+        _OPERATE,
+        "Check the health or the speed of the cluster.",
+    ),
+    LazyCommand(
+        "shard",
+        "rendezvous_raft.cli.shard:shard",
+        _OPERATE,
+        "List, add, drain and remove shards.",
+    ),
+    LazyCommand(
+        "service",
+        "rendezvous_raft.cli.service:service",
+        _OPERATE,
+        "List and forget the services that monitors watch.",
+    ),
+    LazyCommand(
+        "scale",
+        "rendezvous_raft.cli.scale:scale",
+        _OPERATE,
+        "Compare the load with the ceilings, and add and retire shards.",
+    ),
+    LazyCommand(
+        "cert",
+        "rendezvous_raft.cli.cert:cert",
+        _OPERATE,
+        "Create, show and revoke TLS certificates.",
+    ),
+    LazyCommand(
+        "snapshot",
+        "rendezvous_raft.cli.backup:snapshot",
+        _OPERATE,
+        "Back up a cluster, and start a new one from a backup.",
+    ),
+    LazyCommand(
+        "wal", "rendezvous_raft.cli.offline:wal", _OPERATE, "Inspect and verify a node's files."
+    ),
+    LazyCommand(
+        "debug",
+        "rendezvous_raft.cli.debug:debug",
+        _OPERATE,
+        "Collect status, metrics and settings of all members.",
     ),
     LazyCommand(
         "request",
@@ -121,57 +161,18 @@ COMMANDS = (
         "Print changes of a request, or of a service in a region.",
     ),
     LazyCommand(
-        "cluster",
-        "rendezvous_raft.cli.cluster:cluster",
-        _OPERATE,
-        "Create, show and recover a cluster; change its members or leader.",
-    ),
-    LazyCommand(
-        "shard",
-        "rendezvous_raft.cli.shard:shard",
-        _OPERATE,
-        "List, add, drain and remove shards.",
-    ),
-    LazyCommand(
-        "service",
-        "rendezvous_raft.cli.service:service",
-        _OPERATE,
-        "List and forget the services that monitors watch.",
-    ),
-    LazyCommand(
-        "check",
-        "rendezvous_raft.cli.cluster:check",
-        _OPERATE,
-        "Check the health or the speed of the cluster.",
-    ),
-    LazyCommand(
-        "scale",
-        "rendezvous_raft.cli.scale:scale",
-        _OPERATE,
-        "Compare the load with the ceilings, and add and retire shards.",
-    ),
-    LazyCommand(
-        "cert",
-        "rendezvous_raft.cli.cert:cert",
-        _OPERATE,
-        "Create, show and revoke TLS certificates.",
-    ),
-    LazyCommand(
-        "debug",
-        "rendezvous_raft.cli.debug:debug",
-        _OPERATE,
-        "Collect status, metrics and settings of all members.",
-    ),
-    LazyCommand(
-        "wal", "rendezvous_raft.cli.offline:wal", _FILES, "Inspect and verify a node's files."
-    ),
-    LazyCommand(
-        "snapshot",
-        "rendezvous_raft.cli.backup:snapshot",
-        _OPERATE,
-        "Back up a cluster, and start a new one from a backup.",
+        "replicate",
+        "rendezvous_raft.cli.replicate:replicate",
+        _OTHER,
+        "Replicate an HTTP service, so that it survives the loss of a machine.",
     ),
     LazyCommand("version", "rendezvous_raft.cli.app:version", _OTHER, "Print versions."),
+    LazyCommand(
+        "bench",
+        "rendezvous_raft.lab.commands.bench:bench",
+        _OTHER,
+        "Measure a cluster, and what it adds to real datastores.",
+    ),
 )
 
 
@@ -266,12 +267,16 @@ def _without_passwords() -> Iterator[None]:
 
 
 EPILOG = """\b
-Try it on this machine:
+Protect an application, without any server:
+  rendezvous init --standalone --apply-schema "$PRIMARY_URL"
+  rendezvous run python app.py
+  rendezvous doctor "$PRIMARY_URL" "$REPLICA_URL"
+
+\b
+See a cluster at work:
   rendezvous demo
-  rendezvous dev --nodes 3         # keep it running, and in another terminal:
-  rendezvous branch register --service post-storage --region eu --region us \\
-      --request r1 --branch post-1
-  rendezvous request show r1
+  rendezvous dev                   # keep it running, and in another terminal:
+  rendezvous cluster status
 
 \b
 Exit status:
@@ -309,8 +314,8 @@ the variable over a settings file.
 def app(ctx: click.Context) -> None:
     """Prevent reads of data that has not been replicated yet.
 
-    Rendezvous records, for each request, which writes have not arrived in which regions. Readers
-    wait until the writes that they need have arrived.
+    Each request remembers its writes, and its reads wait until these writes have reached the
+    replica. That needs no server. A cluster adds the writes that a request cannot name itself.
     """
     if not isinstance(ctx.obj, Session):
         ctx.obj = Session()

@@ -8,7 +8,14 @@ import click
 
 from rendezvous_raft.cli.server import die_with
 from rendezvous_raft.cli.session import examples, output_options, session_of
-from rendezvous_raft.cli.settings import load, print_settings, setting_option, show_config_option
+from rendezvous_raft.cli.settings import (
+    SettingsCommand,
+    load,
+    log_options,
+    print_settings,
+    setting_option,
+    show_config_option,
+)
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 
@@ -19,7 +26,11 @@ EPILOG = examples(
 )
 
 
-@click.command(epilog=EPILOG)
+@click.command(
+    epilog=EPILOG,
+    cls=SettingsCommand,
+    settings="rendezvous_raft.server.gateway.settings:GatewayConfig",
+)
 @click.option(
     "-c",
     "--config",
@@ -32,20 +43,10 @@ EPILOG = examples(
     help="Nodes of the cluster, nearest first. With shards, those of the home shard.",
 )
 @setting_option("--region", metavar="NAME", help="Prefer the nodes of other shards in this region.")
+@setting_option("--grpc-address", metavar="HOST:PORT", help="Listen here for clients.")
+@setting_option("--http-address", metavar="HOST:PORT", help="Serve health checks and metrics here.")
 @setting_option(
-    "--grpc-address",
-    metavar="HOST:PORT",
-    help="Listen here for clients.  [default: 127.0.0.1:7700]",
-)
-@setting_option(
-    "--http-address",
-    metavar="HOST:PORT",
-    help="Serve health checks and metrics here.  [default: 127.0.0.1:7701]",
-)
-@setting_option(
-    "--insecure/--no-insecure",
-    default=None,
-    help="Allow plain text from other machines.  [default: no-insecure]",
+    "--insecure/--no-insecure", default=None, help="Allow plain text from other machines."
 )
 @setting_option("--grpc-tls-cert", type=_FILE, help="Certificate with the role `gateway`.")
 @setting_option("--grpc-tls-key", type=_FILE, help="Private key of that certificate.")
@@ -54,25 +55,14 @@ EPILOG = examples(
 )
 @setting_option("--grpc-tls-crl", type=_FILE, help="Revocation lists of those authorities.")
 @setting_option(
-    "--batch-delay-s",
-    metavar="SECONDS",
-    help="Under load, how long a call may wait for its batch.  [default: 5ms]",
+    "--batch-delay-s", metavar="SECONDS", help="Under load, how long a call may wait for its batch."
 )
 @setting_option(
     "--drain-timeout-s",
     metavar="SECONDS",
-    help="Time for calls in progress to finish at the shutdown.  [default: 10]",
+    help="Time for calls in progress to finish at the shutdown.",
 )
-@setting_option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    help="Least severe messages to log.  [default: info]",
-)
-@setting_option(
-    "--log-format",
-    type=click.Choice(["json", "console"]),
-    help="Log as JSON lines, or as text for people.  [default: json]",
-)
+@log_options
 @show_config_option
 @click.option("--die-with-parent", type=int, metavar="PID", hidden=True)
 @output_options

@@ -26,7 +26,9 @@ from rendezvous_raft.cli.session import (
 )
 from rendezvous_raft.cli.session import run as run_work
 from rendezvous_raft.cli.settings import (
+    SettingsCommand,
     load,
+    log_options,
     print_settings,
     setting_option,
     show_config_option,
@@ -53,7 +55,11 @@ RUN_EPILOG = examples(
 )
 
 
-@monitor.command(epilog=RUN_EPILOG)
+@monitor.command(
+    epilog=RUN_EPILOG,
+    cls=SettingsCommand,
+    settings="rendezvous_raft.monitor.settings:MonitorConfig",
+)
 @click.option(
     "-c",
     "--config",
@@ -105,20 +111,9 @@ RUN_EPILOG = examples(
     " postgres and mysql, or strict=true for redis. Repeatable.",
 )
 @setting_option(
-    "--http-address",
-    metavar="HOST:PORT",
-    help="Serve readiness, status and metrics here.  [default: 127.0.0.1:7690]",
+    "--http-address", metavar="HOST:PORT", help="Serve readiness, status and metrics here."
 )
-@setting_option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    help="Least severe messages to log.  [default: info]",
-)
-@setting_option(
-    "--log-format",
-    type=click.Choice(["json", "console"]),
-    help="Log as JSON lines, or as text for people.  [default: json]",
-)
+@log_options
 @show_config_option
 @shared_options
 @click.pass_context

@@ -20,7 +20,13 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.cli.settings import config_option, load, print_settings, setting_option
+from rendezvous_raft.cli.settings import (
+    SettingsCommand,
+    config_option,
+    load,
+    print_settings,
+    setting_option,
+)
 from rendezvous_raft.protocol.membership import MEMBERS_MAX
 from rendezvous_raft.system.signals import stop_event
 
@@ -44,7 +50,12 @@ EPILOG = examples(
 )
 
 
-@click.command(context_settings={"allow_interspersed_args": False}, epilog=EPILOG)
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog=EPILOG,
+    cls=SettingsCommand,
+    settings="rendezvous_raft.interceptor.settings:ReplicaConfig",
+)
 @click.option(
     "--dev",
     type=click.IntRange(1, MEMBERS_MAX),
@@ -70,20 +81,17 @@ EPILOG = examples(
     " at each start.  [default with --dev: a temporary directory]",
 )
 @setting_option(
-    "--listen-address",
-    metavar="HOST:PORT",
-    help="Listen here for the clients of the application.  [default: 127.0.0.1:7680]",
+    "--listen-address", metavar="HOST:PORT", help="Listen here for the clients of the application."
 )
 @setting_option(
     "--reads",
     type=click.Choice(["ordered", "linearizable", "local"]),
-    help="How GET, HEAD and OPTIONS reach the application.  [default: ordered]",
+    help="How GET, HEAD and OPTIONS reach the application.",
 )
 @setting_option(
     "--snapshot-directory/--no-snapshot-directory",
     default=None,
-    help="Copy the working directory as a snapshot. It must have the whole state."
-    "  [default: no-snapshot-directory]",
+    help="Copy the working directory as a snapshot. It must have the whole state.",
 )
 @setting_option(
     "--snapshot-command", metavar="SHELL", help="Writes the application's state to standard output."
@@ -91,11 +99,7 @@ EPILOG = examples(
 @setting_option(
     "--restore-command", metavar="SHELL", help="Gives the application the state on standard input."
 )
-@setting_option(
-    "--snapshot-every",
-    metavar="N",
-    help="Requests between two snapshots.  [default: 10000]",
-)
+@setting_option("--snapshot-every", metavar="N", help="Requests between two snapshots.")
 @setting_option(
     "--app-template", type=_DIRECTORY, help="Files that the application has before any request."
 )
@@ -115,47 +119,36 @@ EPILOG = examples(
     help="Where the application tells the last Rendezvous-Index that it has executed. It then keeps"
     " its files, and resumes there.",
 )
-@setting_option(
-    "--app-timeout-s",
-    metavar="SECONDS",
-    help="Time for the application to answer.  [default: 60]",
-)
+@setting_option("--app-timeout-s", metavar="SECONDS", help="Time for the application to answer.")
 @setting_option(
     "--app-start-timeout-s",
     metavar="SECONDS",
-    help="Time for the application to listen, and for snapshot commands.  [default: 120]",
+    help="Time for the application to listen, and for snapshot commands.",
 )
 @setting_option(
-    "--body-bytes-max",
-    metavar="BYTES",
-    help="Larger bodies of requests get status 413.  [default: 1048576]",
+    "--body-bytes-max", metavar="BYTES", help="Larger bodies of requests get status 413."
 )
 @setting_option(
     "--history-bytes-max",
     metavar="BYTES",
-    help="Memory for the requests after the newest snapshot. Beyond it, writes get status 507."
-    "  [default: 268435456]",
+    help="Memory for the requests after the newest snapshot. Beyond it, writes get status 507.",
 )
-@setting_option(
-    "--idempotency-ttl-s",
-    metavar="SECONDS",
-    help="How long an Idempotency-Key lasts.  [default: 600]",
-)
+@setting_option("--idempotency-ttl-s", metavar="SECONDS", help="How long an Idempotency-Key lasts.")
 @setting_option(
     "--unchecked-paths",
     metavar="PATH,…",
-    help="Beginnings of the paths whose answers may differ between replicas.  [default: none]",
+    help="Beginnings of the paths whose answers may differ between replicas.",
 )
 @setting_option(
     "--on-difference",
     type=click.Choice(["heal", "stop"]),
     help="heal: report different answers, and rebuild a copy whose state differs. stop: take a"
-    " replica out of service at any different answer.  [default: heal]",
+    " replica out of service at any different answer.",
 )
 @setting_option(
     "--forwarded-headers/--no-forwarded-headers",
     default=None,
-    help="Add the client's address to X-Forwarded-For and Forwarded.  [default: forwarded-headers]",
+    help="Add the client's address to X-Forwarded-For and Forwarded.",
 )
 @setting_option(
     "--check-late-writes/--no-check-late-writes",
@@ -163,15 +156,9 @@ EPILOG = examples(
     help="Pause after some writes, and report files that change after the answer."
     "  [default: only with --dev]",
 )
-@setting_option(
-    "--name", metavar="NAME", help="Name of this replica, one of `members`.  [default: node-1]"
-)
-@setting_option("--cluster-id", metavar="ID", help="Id of the cluster.  [default: replicate]")
-@setting_option(
-    "--grpc-address",
-    metavar="HOST:PORT",
-    help="Listen here for `rendezvous cluster`.  [default: 127.0.0.1:7600]",
-)
+@setting_option("--name", metavar="NAME", help="Name of this replica, one of `members`.")
+@setting_option("--cluster-id", metavar="ID", help="Id of the cluster.")
+@setting_option("--grpc-address", metavar="HOST:PORT", help="Listen here for `rendezvous cluster`.")
 @click.option(
     "--skip",
     type=click.IntRange(1, 2**63 - 1),

@@ -26,8 +26,10 @@ from rendezvous_raft.cli.session import (
     session_of,
 )
 from rendezvous_raft.cli.settings import (
+    SettingsCommand,
     config_option,
     load,
+    log_options,
     print_settings,
     setting_option,
     show_config_option,
@@ -43,9 +45,7 @@ _PR_SET_PDEATHSIG = 1
 
 _MEMBER_OPTIONS = (
     setting_option(
-        "--http-address",
-        metavar="HOST:PORT",
-        help="Serve health checks, metrics and status here.  [default: 127.0.0.1:7601]",
+        "--http-address", metavar="HOST:PORT", help="Serve health checks, metrics and status here."
     ),
     setting_option(
         "--raft-address", metavar="HOST:PORT", help="Listen here for the other members."
@@ -53,19 +53,9 @@ _MEMBER_OPTIONS = (
     setting_option(
         "--join/--no-join",
         default=None,
-        help="Join an existing cluster, to which `rendezvous cluster add` adds this node."
-        "  [default: no-join]",
+        help="Join an existing cluster, to which `rendezvous cluster add` adds this node.",
     ),
-    setting_option(
-        "--log-level",
-        type=click.Choice(["debug", "info", "warning", "error"]),
-        help="Least severe messages to log.  [default: info]",
-    ),
-    setting_option(
-        "--log-format",
-        type=click.Choice(["json", "console"]),
-        help="Log as JSON lines, or as text for people.  [default: json]",
-    ),
+    log_options,
     show_config_option,
     click.option("--die-with-parent", type=int, metavar="PID", hidden=True),
 )
@@ -91,16 +81,16 @@ RUN_EPILOG = examples(
 )
 
 
-@server.command(epilog=RUN_EPILOG)
-@config_option()
-@setting_option(
-    "--name", metavar="NAME", help="Name of this node, one of `members`.  [default: node-1]"
+@server.command(
+    epilog=RUN_EPILOG, cls=SettingsCommand, settings="rendezvous_raft.settings.node:NodeConfig"
 )
-@setting_option("--region", metavar="NAME", help="Region that this node serves.  [default: local]")
+@config_option()
+@setting_option("--name", metavar="NAME", help="Name of this node, one of `members`.")
+@setting_option("--region", metavar="NAME", help="Region that this node serves.")
 @setting_option(
     "--cluster-id",
     metavar="ID",
-    help="Id of the cluster. Nodes with different ids refuse each other.  [default: rendezvous]",
+    help="Id of the cluster. Nodes with different ids refuse each other.",
 )
 @setting_option(
     "--data-dir",
@@ -108,11 +98,7 @@ RUN_EPILOG = examples(
     help="Directory for log and snapshots. Without it, a node keeps everything in memory and"
     " cannot have peers.",
 )
-@setting_option(
-    "--grpc-address",
-    metavar="HOST:PORT",
-    help="Listen here for clients.  [default: 127.0.0.1:7600]",
-)
+@setting_option("--grpc-address", metavar="HOST:PORT", help="Listen here for clients.")
 @setting_option(
     "--compat-main-address",
     metavar="HOST:PORT",
@@ -129,12 +115,10 @@ RUN_EPILOG = examples(
     "--preferred-leader-regions",
     metavar="REGION,…",
     help="Regions to which the leadership returns by itself, the best first. Use the same on all"
-    " members.  [default: none]",
+    " members.",
 )
 @setting_option(
-    "--reflection/--no-reflection",
-    default=None,
-    help="Serve gRPC reflection, for development.  [default: no-reflection]",
+    "--reflection/--no-reflection", default=None, help="Serve gRPC reflection, for development."
 )
 @member_options
 @output_options

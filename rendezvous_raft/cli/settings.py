@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Mapping
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -19,9 +21,66 @@ if TYPE_CHECKING:
 _SettingsT = TypeVar("_SettingsT", bound="Settings")
 _Command = TypeVar("_Command", bound=Callable[..., object])
 
-setting_option = click.option
-"""The flag of a setting. Click reads only the variable that stands for the flag, such as
+
+class SettingsCommand(click.Command):
+    """A command that runs a process with settings. Its help shows the defaults of these settings.
+
+    Args:
+        settings: `module:Class` of the settings. Only the help loads it, because pydantic is slow.
+    """
+
+    def __init__(self, *arguments: Any, settings: str, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.settings = settings
+
+    @cached_property
+    def defaults(self) -> dict[str, object]:
+        """The default of each setting. Empty if the extra of the command is not installed."""
+        try:
+            model: type[Settings] = resolve_name(self.settings)
+        except ModuleNotFoundError:
+            return {}
+        return model.defaults()
+
+
+class _SettingOption(click.Option):
+    """The flag of a setting. It has no default itself, or it would override the settings file."""
+
+    def get_help_extra(self, ctx: click.Context) -> click.types.OptionHelpExtra:
+        extra = super().get_help_extra(ctx)
+        defaults = ctx.command.defaults if isinstance(ctx.command, SettingsCommand) else {}
+        value = defaults.get(str(self.name))
+        # A help text may explain a default that is no value, such as "a free port".
+        if value not in (None, "") and "[default" not in (self.help or ""):
+            extra["default"] = self._as_typed(value)
+        return extra
+
+    def _as_typed(self, value: object) -> str:
+        if isinstance(value, bool):
+            return (self.opts if value else self.secondary_opts)[0].removeprefix("--")
+        if isinstance(value, tuple):
+            return ",".join(map(str, value)) or "none"
+        return str(value).removesuffix(".0") if isinstance(value, float) else str(value)
+
+
+setting_option = partial(click.option, cls=_SettingOption)
+"""Adds the flag of a setting. Click reads only the variable that stands for the flag, such as
 `RENDEZVOUS_SERVER_RUN_NAME`. The setting's own variable is read with the file."""
+
+
+def log_options(command: _Command) -> _Command:
+    """Adds `--log-level` and `--log-format`."""
+    command = setting_option(
+        "--log-format",
+        type=click.Choice(["json", "console"]),
+        help="Log as JSON lines, or as text for people.",
+    )(command)
+    return setting_option(
+        "--log-level",
+        type=click.Choice(["debug", "info", "warning", "error"]),
+        help="Least severe messages to log.",
+    )(command)
+
 
 show_config_option = click.option(
     "--show-config",

@@ -129,6 +129,12 @@ class Settings(SettingsTable):
         return config
 
     @classmethod
+    def defaults(cls) -> dict[str, object]:
+        """Returns the value that each optional setting has if nothing sets it."""
+        blank = cls.model_construct()
+        return dict(blank) | {name: value for name, (value, _) in blank.derived().items()}
+
+    @classmethod
     def _with_known_keys(cls, in_file: Mapping[str, Any]) -> dict[str, Any]:
         """Respells the keys of a file and of its tables, so that other layers can replace them."""
         found = inputs.with_known_keys(in_file, cls.model_fields)
