@@ -33,6 +33,7 @@ from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.settings.loader import describe_faults
 from rendezvous_raft.settings.node import NodeConfig
+from rendezvous_raft.settings.toml import to_toml
 from rendezvous_raft.system.installation import NAME
 from rendezvous_raft.tls.authority import LOCAL_HOSTS, Authority, CertificateSpec
 from rendezvous_raft.tls.certificates import read_certificates
@@ -132,7 +133,7 @@ def create(directory: Path, layout: Layout) -> Creation:
     revoked = _issue(authority, [plan.certificate for plan in plans])
     wheel = installed_wheel()
     written = tuple(_write_directory(directory, plan, authority, wheel) for plan in plans)
-    text = machines.to_toml(layout.model_dump(mode="json", exclude_defaults=True))
+    text = to_toml(layout.model_dump(mode="json", exclude_defaults=True))
     _write(directory / LAYOUT_FILE, (_LAYOUT_HEAD + text).encode())
     warnings = [
         f"the certificate of {name} is revoked. Remove {name} from {directory / LAYOUT_FILE}, or"
@@ -214,7 +215,7 @@ def _member(layout: Layout, member: Member) -> _Plan:
     except ValidationError as error:
         raise ValueError(f"the settings of {member.name}: {explain(error)}") from None
     certificate = CertificateSpec("member", member.name, (member.host,))
-    files = {"settings.toml": _SETTINGS_HEAD + machines.to_toml(settings)}
+    files = {"settings.toml": _SETTINGS_HEAD + to_toml(settings)}
     return _Plan("member", certificate, "rendezvous", member.host, files)
 
 
@@ -253,7 +254,7 @@ def _monitor(
         http_address=str(Address(monitor.host, monitor.port)),
         identity=monitor.name,
     )
-    text = machines.to_toml({**settings, "watch": [table for _, table in own]})
+    text = to_toml({**settings, "watch": [table for _, table in own]})
     certificate = machines.monitor_certificate(monitor.name, [watch for watch, _ in own])
     files = {"settings.toml": _SETTINGS_HEAD + text}
     return _Plan("monitor", certificate, "rendezvous-monitor", monitor.host, files)

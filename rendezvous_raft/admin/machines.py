@@ -7,8 +7,6 @@ same layout and the same protection.
 from __future__ import annotations
 
 import ipaddress
-import json
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -118,33 +116,3 @@ def shell_script(parts: Sequence[str], values: Mapping[str, str]) -> str:
     """Joins the parts of a script, and replaces its line `VALUES` by assignments."""
     lines = "\n".join(f"{name}={shlex.quote(value)}" for name, value in values.items())
     return "\n".join(parts).replace("\nVALUES\n", f"\n{lines}\n", 1)
-
-
-def to_toml(settings: Mapping[str, object]) -> str:
-    """Returns settings as TOML. Tables, and lists of tables, follow the plain values."""
-    plain, tables = {}, []
-    for name, value in settings.items():
-        if isinstance(value, Mapping):
-            tables.append(f"\n[{_key(name)}]\n{_lines(value)}")
-        elif isinstance(value, list) and value and isinstance(value[0], Mapping):
-            tables += (f"\n[[{_key(name)}]]\n{_lines(entry)}" for entry in value)
-        else:
-            plain[name] = value
-    return _lines(plain) + "".join(tables)
-
-
-def _lines(table: Mapping[str, object]) -> str:
-    return "".join(f"{_key(name)} = {_value(value)}\n" for name, value in table.items())
-
-
-def _key(name: str) -> str:
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)
-
-
-def _value(value: object) -> str:
-    if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{_key(k)} = {_value(one)}" for k, one in value.items()) + " }"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_value, value)) + "]"
-    # TOML has the escapes of JSON, but also forbids a bare DEL.
-    return json.dumps(value, ensure_ascii=False, default=str).replace("\x7f", "\\u007f")

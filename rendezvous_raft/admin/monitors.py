@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from pydantic import ValidationError
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
-from rendezvous_raft.admin.rules import as_toml, check_addition, entries_of, plan_rules
+from rendezvous_raft.admin.rules import check_addition, entries_of, plan_rules
 from rendezvous_raft.admin.servers import Server, parse_server, parse_servers
 from rendezvous_raft.admin.standalone import SetUp, add_to
 from rendezvous_raft.admin.target import Target
@@ -23,6 +23,7 @@ from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import MONITOR_FILE
 from rendezvous_raft.settings.loader import describe_faults
+from rendezvous_raft.settings.toml import toml_lines
 from rendezvous_raft.settings.urls import hide_passwords
 
 _T = TypeVar("_T")
@@ -107,10 +108,10 @@ def plan_monitors(
     """
     watches = _watches(service, servers)
     config = MonitorConfig.model_validate({**connection, "watch": watches})
-    text = "".join(f"\n[[watch]]\n{_lines(watch)}" for watch in watches)
+    text = "".join(f"\n[[watch]]\n{toml_lines(watch)}" for watch in watches)
     try:
         if not file.exists() or not inputs.read_text(file).strip():
-            text = _HEAD + _lines(connection) + text
+            text = _HEAD + toml_lines(connection) + text
         else:
             entries = entries_of(inputs.read_toml(file), "watch")
             if own := [one for one in entries if one.get("service") == service]:
@@ -153,7 +154,3 @@ def _watched(watches: Sequence[Mapping[str, Any]]) -> set[tuple[str, str]]:
         if isinstance(probe := watch.get("probe"), dict)
         for url in inputs.convert("endpoints", probe.get("endpoints", []), list[str])
     }
-
-
-def _lines(table: Mapping[str, object]) -> str:
-    return "".join(f"{name} = {as_toml(value)}\n" for name, value in table.items())

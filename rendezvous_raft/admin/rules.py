@@ -7,7 +7,6 @@ where a line has to change.
 from __future__ import annotations
 
 import glob
-import json
 import os
 import re
 import secrets
@@ -24,6 +23,7 @@ from rendezvous_raft.instrument.automatic import INSTRUMENTORS, SWITCHES
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX
 from rendezvous_raft.settings import inputs
+from rendezvous_raft.settings.toml import as_toml
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1")
@@ -182,13 +182,6 @@ def entries_of(tables: Mapping[str, Any], name: str) -> list[dict[str, Any]]:
     if not isinstance(found, list) or not all(isinstance(one, dict) for one in found):
         raise ValueError(f"{name}: must be written as [[{name}]]")
     return [inputs.with_known_keys(one, _FIELDS) for one in found]
-
-
-def as_toml(value: object) -> str:
-    """Returns a value as TOML, in one line."""
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{name} = {as_toml(one)}" for name, one in value.items()) + " }"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _patterns(servers: Sequence[Server]) -> list[str]:

@@ -17,12 +17,12 @@ The datastore for trying it out has a server in region number j, and one monitor
 from __future__ import annotations
 
 import itertools
-import json
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rendezvous_raft.settings.inputs import parse_duration
+from rendezvous_raft.settings.toml import to_toml
 
 LOOPBACK = "127.0.0.1"
 PORTS_PER_NODE = 10
@@ -241,39 +241,32 @@ def node_toml(
         reflection: Whether the node serves gRPC reflection.
         tls: TLS settings by name, None for plain text.
     """
-    lines = [
-        f"name = {_value(node.name)}",
-        f"region = {_value(node.region)}",
-        f"cluster_id = {_value(cluster_id)}",
-        f"data_dir = {_value(data_dir)}",
-        f"grpc_address = {_value(node.grpc_address)}",
-        f"http_address = {_value(node.http_address)}",
-        f"reflection = {'true' if reflection else 'false'}",
-        f"drain_timeout_s = {DRAIN_TIMEOUT_S}",
-    ]
-    compat = {
+    is_lan = rtt_ms_max < WAN_RTT_MS_MIN
+    settings = {
+        **_member(node, node.raft_address),
+        "cluster_id": cluster_id,
+        "data_dir": data_dir,
+        "reflection": reflection,
+        "drain_timeout_s": DRAIN_TIMEOUT_S,
         "compat_main_address": node.compat_main_address,
         "compat_words23_address": node.compat_words23_address,
+        **(tls or {}),
+        "timers": {"profile": "lan"} if is_lan else {"profile": "wan", "rtt_max_ms": rtt_ms_max},
+        "members": [
+            _member(one, raft_address_by_peer.get(one.name, one.raft_address)) for one in nodes
+        ],
     }
-    lines += [f"{name} = {_value(address)}" for name, address in compat.items() if address]
-    lines += [f"{name} = {_value(value)}" for name, value in (tls or {}).items()]
-    lines += [f"raft_address = {_value(node.raft_address)}", "", "[timers]"]
-    if rtt_ms_max < WAN_RTT_MS_MIN:
-        lines.append('profile = "lan"')
-    else:
-        lines += ['profile = "wan"', f"rtt_max_ms = {rtt_ms_max}"]
-    for member in nodes:
-        raft_address = raft_address_by_peer.get(member.name, member.raft_address)
-        lines += [
-            "",
-            "[[members]]",
-            f"name = {_value(member.name)}",
-            f"region = {_value(member.region)}",
-            f"raft_address = {_value(raft_address)}",
-            f"grpc_address = {_value(member.grpc_address)}",
-            f"http_address = {_value(member.http_address)}",
-        ]
-    return "\n".join(lines) + "\n"
+    return to_toml({name: value for name, value in settings.items() if value is not None})
+
+
+def _member(node: DevNode, raft_address: str) -> dict[str, object]:
+    return {
+        "name": node.name,
+        "region": node.region,
+        "raft_address": raft_address,
+        "grpc_address": node.grpc_address,
+        "http_address": node.http_address,
+    }
 
 
 def monitor_toml(
@@ -293,21 +286,9 @@ def monitor_toml(
         probes: How to look into the datastore of each region.
         tls: TLS settings by name, None for plain text.
     """
-    lines = [f"endpoints = {json.dumps(endpoints)}", f"http_address = {_value(http_address)}"]
-    lines += [f"{name} = {_value(value)}" for name, value in (tls or {}).items()]
-    for service, (region, probe) in itertools.product(services, probes.items()):
-        fields = ", ".join(f"{name} = {_value(value)}" for name, value in probe.items())
-        lines += [
-            "",
-            "[[watch]]",
-            f"service = {_value(service)}",
-            f"region = {_value(region)}",
-            f"probe = {{ {fields} }}",
-        ]
-    return "\n".join(lines) + "\n"
-
-
-def _value(value: object) -> str:
-    # JSON's strings, numbers, booleans and arrays are valid TOML, except that TOML requires DEL to
-    # be escaped.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    watches = [
+        {"service": service, "region": region, "probe": probe}
+        for service, (region, probe) in itertools.product(services, probes.items())
+    ]
+    settings = {"endpoints": endpoints, "http_address": http_address, **(tls or {})}
+    return to_toml({**settings, "watch": watches} if watches else settings)

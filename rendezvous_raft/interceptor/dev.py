@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import json
 import os
 import shlex
 import socket
@@ -26,6 +25,7 @@ from rendezvous_raft.devcluster.node_process import (
 )
 from rendezvous_raft.interceptor.application import CANNOT_START, located, reserve_port
 from rendezvous_raft.interceptor.settings import ReplicaConfig
+from rendezvous_raft.settings.toml import toml_lines
 
 HOST = "127.0.0.1"
 START_S_MAX = 3_600.0
@@ -184,8 +184,7 @@ class DevReplicas:
             "listen_address": address,
             "members": members,
         }
-        lines = (f"{name} = {_toml(value)}\n" for name, value in settings.items())
-        config_file.write_text("".join(lines), encoding="utf-8")
+        config_file.write_text(toml_lines(settings), encoding="utf-8")
         program = (sys.executable, "-m", "rendezvous_raft", "replicate", "-c", str(config_file))
         process = NodeProcess(
             name=member["name"],
@@ -240,11 +239,3 @@ def failed_checks(page: str) -> str:
         )
         or page
     )
-
-
-def _toml(value: object) -> str:
-    if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{key} = {_toml(inner)}" for key, inner in value.items()) + " }"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_toml, value)) + "]"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
