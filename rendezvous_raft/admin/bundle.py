@@ -38,10 +38,10 @@ from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
 from rendezvous_raft.protocol.shard_map import SHARD_NAME_PATTERN, Shard
 from rendezvous_raft.settings.inputs import expand_path
 from rendezvous_raft.system.installation import installed_versions
+from rendezvous_raft.system.pages import NotHttp, get_page
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 from rendezvous_raft.types import identity_text
 
-PAGE_BYTES_MAX = 16 * 1024 * 1024
 STATUS, STATUSZ, SETTINGS = "status.json", "statusz.json", "settings.json"
 METRICS, READYZ = "metrics.txt", "readyz.txt"
 FILES = (STATUS, STATUSZ, SETTINGS, METRICS, READYZ)
@@ -77,10 +77,6 @@ class Member:
         """Why each file is missing."""
         late = f"no answer from {self.http_address} before the end of --timeout"
         return {name: self.reasons.get(name, late) for name in FILES if name not in self.files}
-
-
-class _NotHttp(ValueError):
-    """The port accepts connections, but does not answer in HTTP. It may want TLS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +284,7 @@ async def _page(member: Member, tls: ClientTlsFiles, path: str, *files: str) -> 
         if member.scheme == "http":
             try:
                 return await _get(member.http_address, path, None)
-            except _NotHttp:
+            except NotHttp:
                 if not tls.tls_ca:
                     raise
             member.scheme = "https"
@@ -301,44 +297,17 @@ async def _page(member: Member, tls: ClientTlsFiles, path: str, *files: str) -> 
         return None
 
 
+async def _get(address: str, path: str, context: ssl.SSLContext | None) -> bytes:
+    status, body = await get_page(address, path, context)
+    # The page of a node that is not ready has the status 503.
+    if status != 200 and not (status == 503 and path.startswith("/readyz")):
+        raise ValueError(f"{path} has the status {status}")
+    return body
+
+
 def _tls_context(tls: ClientTlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(expand_path(tls.tls_ca))
     if tls.tls_cert:
         context.load_cert_chain(expand_path(tls.tls_cert), expand_path(tls.tls_key), lambda: "")
     return context
-
-
-async def _get(address: str, path: str, context: ssl.SSLContext | None) -> bytes:
-    """Returns the whole body of a page. Uses no proxy and follows no redirect.
-
-    Raises:
-        OSError: There is no connection.
-        ValueError: The page is refused, incomplete or too large.
-    """
-    found = re.fullmatch(r"\[?([\w.:%-]+)\]?:(\d{1,5})", address, re.ASCII)
-    if found is None or int(found[2]) > 65_535:
-        raise ValueError("the address is not host:port")
-    reader, writer = await asyncio.open_connection(found[1], int(found[2]), ssl=context)
-    try:
-        writer.write(f"GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n".encode())
-        try:
-            head = await reader.readuntil(b"\r\n\r\n")
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ConnectionResetError):
-            head = b""
-        status = re.match(rb"HTTP/1\.[01] (\d{3})", head)
-        if status is None:
-            raise _NotHttp("no answer in HTTP; if the port uses TLS, check the --tls-… options")
-        if status[1] == b"426":
-            raise _NotHttp("the node has the setting http_tls; give the --tls-… options")
-        # The page of a node that is not ready has the status 503.
-        if status[1] != b"200" and not (status[1] == b"503" and path.startswith("/readyz")):
-            raise ValueError(f"{path} has the status {status[1].decode()}")
-        length = re.search(rb"\r\ncontent-length: *(\d{1,12})\r\n", head, re.IGNORECASE)
-        if length is None or int(length[1]) > PAGE_BYTES_MAX:
-            raise ValueError(f"{path} states no length, or more than {PAGE_BYTES_MAX} bytes")
-        return await reader.readexactly(int(length[1]))
-    except asyncio.IncompleteReadError:
-        raise ValueError(f"{path} was cut off") from None
-    finally:
-        writer.transport.abort()

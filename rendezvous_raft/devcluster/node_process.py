@@ -19,12 +19,12 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from rendezvous_raft.system.pages import get_page
+
 POLL_INTERVAL_S = 0.05
 """Pause between two readiness checks of a node that is starting."""
 LOG_TAIL_LINES = 20
 LOG_TAIL_BYTES = 16 * 1024
-ANSWER_BYTES_MAX = 1024 * 1024
-"""Bytes to read of an HTTP answer. The rest is ignored."""
 ANSWER_TIMEOUT_S = 1.0
 
 
@@ -221,7 +221,7 @@ async def fetch_status(http_address: str) -> dict[str, object]:
 
 
 async def fetch_page(address: str, path: str) -> tuple[int, str]:
-    """Returns status and body of a page, without needing an HTTP library.
+    """Returns status and text of a page.
 
     Raises:
         OSError: Nobody answers in time.
@@ -229,36 +229,7 @@ async def fetch_page(address: str, path: str) -> tuple[int, str]:
     """
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            answer = await _exchange(address, path)
+            status, body = await get_page(address, path)
     except TimeoutError:
         raise TimeoutError(f"no answer within {ANSWER_TIMEOUT_S:g} s") from None
-    head, _, body = answer.decode("utf-8", errors="replace").partition("\r\n\r\n")
-    words = head.split(maxsplit=2)
-    if len(words) < 2 or not words[1].isdigit():
-        raise ValueError(f"not an HTTP answer: {head[:80]!r}")
-    return int(words[1]), body.strip()
-
-
-async def _exchange(address: str, path: str) -> bytes:
-    """Sends a GET request and returns the answer."""
-    host, _, port = address.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
-    try:
-        request = f"GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
-        writer.write(request.encode("ascii"))
-        await writer.drain()
-        return await _read_up_to(reader, ANSWER_BYTES_MAX)
-    finally:
-        writer.close()
-        with contextlib.suppress(OSError):
-            await writer.wait_closed()
-
-
-async def _read_up_to(reader: asyncio.StreamReader, size_max: int) -> bytes:
-    chunks = bytearray()
-    while len(chunks) < size_max:
-        chunk = await reader.read(size_max - len(chunks))
-        if not chunk:
-            break
-        chunks += chunk
-    return bytes(chunks)
+    return status, body.decode("utf-8", errors="replace").strip()

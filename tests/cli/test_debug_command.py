@@ -14,6 +14,7 @@ import pytest
 from rendezvous_raft.admin import bundle
 from rendezvous_raft.admin.members import MemberAnswer
 from rendezvous_raft.cli.session import ExitCode
+from rendezvous_raft.system.pages import PAGE_BYTES_MAX
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
@@ -44,7 +45,7 @@ async def collect(reply, tls=None, context=None):
     ("reply", "reason"),
     [
         (answer(STATUSZ, more=1), "was cut off"),
-        (answer(STATUSZ, more=bundle.PAGE_BYTES_MAX), "more than"),
+        (answer(STATUSZ, more=PAGE_BYTES_MAX), "more than"),
         (answer(STATUSZ, status=403), "status 403"),
         (answer(STATUSZ, status=302), "status 302"),
         (answer(b'{"name": "n2"}'), "the node 'n2' answers"),
