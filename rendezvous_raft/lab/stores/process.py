@@ -13,14 +13,13 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
+from rendezvous_raft.devcluster.child_process import ChildProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 
 READY_TIMEOUT_S = 240.0
 """RabbitMQ needs more than a minute on a busy machine. A server that exits is noticed at once."""
 READY_POLL_INTERVAL_S = 0.02
-STOP_GRACE_S = 10.0
-LOG_TAIL_BYTES = 2_048
 
 
 def find_program(name: str, package: str, *, first_in: str = "") -> str:
@@ -60,18 +59,23 @@ class StoreProcess:
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self._stop_signal = stop_signal
-        self._command = tuple(command)
         self._directory = directory
-        self._environment = environment or {}
-        self._log_path = directory / "server.log"
-        self._process: asyncio.subprocess.Process | None = None
+        setpriv = shutil.which("setpriv")
+        limits = [] if setpriv is None else [setpriv, "--pdeathsig", "KILL", "--"]
+        self._child = ChildProcess(
+            name=command[0],
+            command=[*limits, *command],
+            log_path=directory / "server.log",
+            environment=environment,
+            directory=directory,
+        )
 
     @property
     def pid(self) -> int:
-        """The process id of the running server."""
-        if self._process is None:
-            raise GeoStoreError(f"{self._command[0]} is not running")
-        return self._process.pid
+        """The process id of the server."""
+        if not self._child.pid:
+            raise GeoStoreError(f"{self._child.name} was never started")
+        return self._child.pid
 
     async def start(self, is_ready: Callable[[], Awaitable[bool]]) -> None:
         """Starts the server, and blocks until `is_ready` returns True.
@@ -80,19 +84,7 @@ class StoreProcess:
             GeoStoreError: It did not start. The message has the end of its log.
         """
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        setpriv = shutil.which("setpriv")
-        limits = [] if setpriv is None else [setpriv, "--pdeathsig", "KILL", "--"]
-        with self._log_path.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *limits,
-                *self._command,
-                cwd=self._directory,
-                env={**os.environ, **self._environment},
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,  # a Ctrl-C reaches only this process
-            )
+        await self._child.start()
         try:
             await self.wait(is_ready)
         except BaseException:
@@ -101,44 +93,23 @@ class StoreProcess:
 
     async def stop(self) -> None:
         """Stops the server with its signal, or with SIGKILL if that takes too long."""
-        process, self._process = self._process, None
-        if process is None:
-            return
-        if process.returncode is None:
-            process.send_signal(signal.SIGCONT)
-            process.send_signal(self._stop_signal)
-        try:
-            async with asyncio.timeout(STOP_GRACE_S):
-                await process.wait()
-        except TimeoutError:
-            process.kill()
-            await process.wait()
+        self._child.send_signal(signal.SIGCONT)
+        await self._child.stop(number=self._stop_signal)
 
     async def kill(self) -> None:
         """Kills the server at once, like a crash."""
-        process, self._process = self._process, None
-        if process is not None and process.returncode is None:
-            process.kill()
-            await process.wait()
+        await self._child.stop(number=signal.SIGKILL)
 
     async def wait(
         self, is_ready: Callable[[], Awaitable[bool]], timeout_s: float = READY_TIMEOUT_S
     ) -> None:
         """Blocks until `is_ready` returns True. Raises the error of `start`."""
         deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
-            if self._process is None or self._process.returncode is not None:
-                break
+        while self._child.running and time.monotonic() < deadline:
             if await is_ready():
                 return
             await asyncio.sleep(READY_POLL_INTERVAL_S)
-        raise GeoStoreError(f"{self._command[0]} did not start:\n{self.log_tail()}")
-
-    def log_tail(self) -> str:
-        """Returns the end of what the server has written to its log."""
-        with self._log_path.open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
-            return log.read().decode(errors="replace")
+        raise GeoStoreError(f"{self._child.name} did not start:\n{self._child.log_tail()}")
 
 
 async def accepts_connections(port: int) -> bool:
