@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from rendezvous_raft.admin.scaling.ceilings import Ceilings
-from rendezvous_raft.admin.scaling.metrics import ScalerMetrics, served
+from rendezvous_raft.admin.scaling.metrics import ScalerMetrics, status_pages
 from rendezvous_raft.admin.scaling.plan import plan_needs
 from rendezvous_raft.admin.scaling.policy import Policy
 from rendezvous_raft.admin.scaling.prometheus import Prometheus
@@ -34,6 +34,7 @@ from rendezvous_raft.cli.session import (
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
+from rendezvous_raft.observability.status_port import serving
 from rendezvous_raft.protocol.limits import SHARDS_MAX
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.system.signals import cancelled_by
@@ -266,7 +267,8 @@ async def _serve(
         await stack.enter_async_context(session.connect(session.endpoints))  # checks the flags
         try:
             if address is not None:
-                await stack.enter_async_context(served(address, registry, lambda: scaler.reason))
+                pages = status_pages(registry, lambda: scaler.reason)
+                await stack.enter_async_context(serving(pages, address))
         except OSError as error:
             message, next_step = f"cannot listen on {address}: {error}", "change --http-address"
             raise fail(session, message, next_step=next_step, exit_code=ExitCode.FAILED) from None

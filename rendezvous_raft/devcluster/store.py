@@ -6,6 +6,10 @@ never arrives before the data. Everything is in memory, and lost when the proces
 
 There are only the commands that a first program needs. An unknown command gets an error that lists
 them.
+
+fakeredis cannot replace this module. Its server (2.42) has no replication, no read-only replica and
+no MONITOR, and the delayed replica is the purpose of this store. A real Redis is no Python package,
+so `rendezvous dev` could not rely on it.
 """
 
 from __future__ import annotations

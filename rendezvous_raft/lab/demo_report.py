@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.devcluster.cluster import NodeEvent
+from rendezvous_raft.lab.plots import NEUTRAL_COLOR, WITH_COLOR, WITHOUT_COLOR, plot
 from rendezvous_raft.lab.traces import PostTrace, RunReport, RunSummary, cumulative, find_problems
 from rendezvous_raft.lab.trial import TrialSettings
 
@@ -18,9 +19,6 @@ if TYPE_CHECKING:
 JSON_FORMAT_VERSION = 1
 TIMER_DELAY_MS_MAX = 10.0
 """If more than 5 % of the timers of a run fire later than this, its times are not meaningful."""
-WITHOUT_COLOR = "#c0392b"
-WITH_COLOR = "#1f77b4"
-NEUTRAL_COLOR = "#555555"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,15 +142,6 @@ def plot_demo(report: DemoReport, path: Path) -> None:
         ModuleNotFoundError: matplotlib is not installed.
         OSError: The file cannot be written.
     """
-    from matplotlib.backends.backend_agg import FigureCanvasAgg  # noqa: PLC0415 - a second to load
-    from matplotlib.figure import Figure  # noqa: PLC0415
-
-    figure = Figure(figsize=(11, 5), layout="constrained")
-    FigureCanvasAgg(figure)
-    shares, distributions = figure.subplots(1, 2, width_ratios=(2, 3))
-    _draw_shares(shares, report)
-    _draw_distributions(distributions, report)
-    figure.suptitle(headline(report), fontsize=15, fontweight="bold")
     settings = report.settings
     rtt_ms = settings.latencies.rtt_ms(settings.writer_region, settings.reader_region)
     conditions = (
@@ -161,8 +150,11 @@ def plot_demo(report: DemoReport, path: Path) -> None:
         f" {settings.datastore} datastore; one machine, emulated delays"
     )
     color = WITHOUT_COLOR if report.warnings else NEUTRAL_COLOR
-    figure.supxlabel("\n".join((conditions, *report.warnings)), fontsize=9, color=color)
-    figure.savefig(path, dpi=120, format="png")
+    with plot(path, (11, 5), "\n".join((conditions, *report.warnings)), color=color) as figure:
+        figure.suptitle(headline(report), fontsize=15, fontweight="bold")
+        shares, distributions = figure.subplots(1, 2, width_ratios=(2, 3))
+        _draw_shares(shares, report)
+        _draw_distributions(distributions, report)
 
 
 def headline(report: DemoReport) -> str:

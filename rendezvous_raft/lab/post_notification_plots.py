@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import statistics
-import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rendezvous_raft.lab.channels import CHANNELS
-from rendezvous_raft.lab.demo_report import NEUTRAL_COLOR, WITH_COLOR, WITHOUT_COLOR
+from rendezvous_raft.lab.plots import WITH_COLOR, WITHOUT_COLOR, plot
 from rendezvous_raft.lab.post_notification import CombinationReport
 from rendezvous_raft.lab.post_notification_report import (
     SYSTEMS,
@@ -27,8 +26,6 @@ Reports = Sequence[CombinationReport]
 WIDTH_INCHES = 8.0
 PANEL_INCHES = 3.5
 BAR_INCHES = 0.25
-CAPTION_COLUMNS = 14
-"""Characters of the caption per inch."""
 COLORS = {Mode.BASELINE: WITHOUT_COLOR, Mode.STANDALONE: "#e69f00", Mode.RENDEZVOUS: WITH_COLOR}
 Bar = tuple[float, str]
 """The length of a bar, and the text beside it."""
@@ -46,9 +43,6 @@ def draw_plots(reports: Reports, directory: Path, *, caption: str) -> list[Path]
         ModuleNotFoundError: matplotlib is not installed.
         OSError: A file cannot be written.
     """
-    from matplotlib.backends.backend_agg import FigureCanvasAgg  # noqa: PLC0415 - a second to load
-    from matplotlib.figure import Figure  # noqa: PLC0415
-
     reports = [
         report
         for report in reports
@@ -62,28 +56,24 @@ def draw_plots(reports: Reports, directory: Path, *, caption: str) -> list[Path]
         panels = [shown] if bars else list(_by_datastore(shown).values())
         height = 2.2 + BAR_INCHES * (bars * len(shown) + 1) if bars else 5.0
         size = (max(WIDTH_INCHES, PANEL_INCHES * len(panels)), height)
-        figure = Figure(figsize=size, layout="constrained")
-        FigureCanvasAgg(figure)
-        (row,) = figure.subplots(1, len(panels), sharey=True, squeeze=False)
-        for axes, panel in zip(row, panels, strict=True):
-            draw(axes, panel)
-            axes.spines[["top", "right"]].set_visible(False)
-            axes.label_outer()
-        legend = {text: line for axes in row for line, text in zip(*_legend_of(axes), strict=True)}
-        figure.legend(
-            legend.values(),
-            legend.keys(),
-            loc="outside upper center",
-            ncols=3,
-            frameon=False,
-            title=title,
-            title_fontproperties={"weight": "bold", "size": 12},
-        )
-        columns = int(CAPTION_COLUMNS * size[0])
-        figure.supxlabel(textwrap.fill(caption, columns), fontsize=8, color=NEUTRAL_COLOR)
-        path = directory / f"{name}.png"
-        figure.savefig(path, dpi=120, format="png")
-        paths.append(path)
+        paths.append(directory / f"{name}.png")
+        with plot(paths[-1], size, caption) as figure:
+            (row,) = figure.subplots(1, len(panels), sharey=True, squeeze=False)
+            legend = {}
+            for axes, panel in zip(row, panels, strict=True):
+                draw(axes, panel)
+                axes.label_outer()
+                lines, texts = axes.get_legend_handles_labels()
+                legend.update(zip(texts, lines, strict=True))
+            figure.legend(
+                legend.values(),
+                legend.keys(),
+                loc="outside upper center",
+                ncols=3,
+                frameon=False,
+                title=title,
+                title_fontproperties={"weight": "bold", "size": 12},
+            )
     return paths
 
 
@@ -92,11 +82,6 @@ def _by_datastore(reports: Reports) -> Mapping[str, Reports]:
     for report in reports:
         groups.setdefault(report.settings.datastore, []).append(report)
     return groups
-
-
-def _legend_of(axes: Axes) -> tuple[list[Any], list[str]]:
-    handles, texts = axes.get_legend_handles_labels()
-    return handles, texts
 
 
 def _names(reports: Reports) -> list[str]:

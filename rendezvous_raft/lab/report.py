@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from rendezvous_raft.admin.figures import cell, for_json
+from rendezvous_raft.lab.plots import plot
 
 Row = Mapping[str, Any]
 HEADINGS = {
@@ -64,18 +64,12 @@ class Report:
 
     def draw(self, path: Path, *, caption: str) -> None:
         """Writes the panels side by side into a PNG file. Needs matplotlib, but no display."""
-        from matplotlib.figure import Figure  # noqa: PLC0415 - takes a second to load
-
-        figure = Figure(figsize=(max(8, 6 * len(self.panels)), 5.5), layout="constrained")
-        (all_axes,) = figure.subplots(1, len(self.panels), squeeze=False)
-        for axes, panel in zip(all_axes, self.panels, strict=True):
-            axes.set_title(panel.title, fontsize=10)
-            axes.spines[["top", "right"]].set_visible(False)
-            (_draw_lines if panel.x else _draw_bars)(axes, panel)
-        figure.suptitle(self.title, fontweight="bold")
-        below = textwrap.fill(f"{self.setup} {caption}", int(14 * figure.get_figwidth()))
-        figure.supxlabel(below, fontsize=8)
-        figure.savefig(path, dpi=120)
+        with plot(path, (max(8, 6 * len(self.panels)), 5.5), f"{self.setup} {caption}") as figure:
+            figure.suptitle(self.title, fontweight="bold")
+            (all_axes,) = figure.subplots(1, len(self.panels), squeeze=False)
+            for axes, panel in zip(all_axes, self.panels, strict=True):
+                axes.set_title(panel.title, fontsize=10)
+                (_draw_lines if panel.x else _draw_bars)(axes, panel)
 
 
 def ratio(ours: float, theirs: float) -> float:

@@ -1,18 +1,16 @@
-"""Defines the metrics of a scaler, and serves them over HTTP."""
+"""Defines the metrics of a scaler, and its status pages."""
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 
 from aiohttp import web
 
 from rendezvous_raft.admin.scaling.ceilings import Ceilings
 from rendezvous_raft.admin.scaling.policy import Shards
 from rendezvous_raft.observability.metrics import CONTENT_TYPE, MetricsRegistry
-from rendezvous_raft.settings.addresses import Address
 
 
 class ScalerMetrics:
@@ -65,15 +63,8 @@ class ScalerMetrics:
         self._needed.set(math.nan)
 
 
-@asynccontextmanager
-async def served(
-    address: Address, registry: MetricsRegistry, doing: Callable[[], str]
-) -> AsyncIterator[None]:
-    """Serves /metrics, /livez, /readyz and /statusz.
-
-    Raises:
-        OSError: The address is in use or does not belong to this machine.
-    """
+def status_pages(registry: MetricsRegistry, doing: Callable[[], str]) -> web.Application:
+    """Returns the application with /metrics, /livez, /readyz and /statusz."""
 
     async def metrics(_request: web.Request) -> web.Response:
         return web.Response(body=registry.render(), headers={"Content-Type": CONTENT_TYPE})
@@ -85,10 +76,4 @@ async def served(
     application.router.add_get("/metrics", metrics)
     for path in ("/livez", "/readyz", "/statusz"):
         application.router.add_get(path, status)
-    runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, address.host, address.port).start()
-        yield
-    finally:
-        await runner.cleanup()
+    return application
