@@ -8,7 +8,6 @@ exits with status 1.
 from __future__ import annotations
 
 import asyncio
-import signal
 import socket
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -29,14 +28,15 @@ from rendezvous_raft.monitor.status_page import StatusPage, StatusSources
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.observability.output import queue_output
+from rendezvous_raft.observability.status_port import serving
 from rendezvous_raft.observability.systemd import SystemdNotifier
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.settings.loader import ConfigError
 from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.system.host_names import HostNames
 from rendezvous_raft.system.installation import install_command
+from rendezvous_raft.system.signals import on_signals
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 NAMES_MAX = 1_000
 """Host names of datastores."""
 Connect = Callable[[MonitorConfig, str], SdkClient]
@@ -156,9 +156,9 @@ class MonitorProcess:
                 self._monitors, registry, metrics, self._config.masked(), certificates, checkpoints
             )
             if self._config.http_address is not None:
-                page = StatusPage(sources)
-                stack.push_async_callback(page.close)
-                self.http_port = await page.start(Address.parse(self._config.http_address))
+                pages, address = StatusPage(sources).application(), self._config.http_address
+                port = serving(pages, Address.parse(address))
+                self.http_port = await stack.enter_async_context(port)
             _log.info("monitor_started", watches=len(self._monitors), http_port=self.http_port)
             async with asyncio.TaskGroup() as tasks:
                 running = [tasks.create_task(monitor.run()) for monitor in self._monitors]
@@ -251,16 +251,12 @@ async def _serve_until_signal(config: MonitorConfig) -> None:
         await process.wait_started()
         systemd.started(is_live=lambda: True)  # like /livez: the event loop runs
 
-    loop = asyncio.get_running_loop()
-    for number in STOP_SIGNALS:
-        loop.add_signal_handler(number, stop)
     reporting = asyncio.create_task(report_start())
     try:
-        await process.run()
+        with on_signals(lambda _number: stop()):
+            await process.run()
     finally:
         reporting.cancel()
-        for number in STOP_SIGNALS:
-            loop.remove_signal_handler(number)
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:

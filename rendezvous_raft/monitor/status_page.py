@@ -18,8 +18,7 @@ from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor, MonitorStatistics
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.observability.metrics import CONTENT_TYPE, MetricsRegistry
-from rendezvous_raft.protocol.hooks import BACKLOG, HEADER_BYTES_MAX, LINE_BYTES_MAX, HookQuery
-from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.protocol.hooks import HookQuery
 
 PENDING_SHOWN_MAX = 1_000
 """Largest number of pending branches that /statusz lists, for all monitors together (M13)."""
@@ -44,32 +43,6 @@ class StatusPage:
 
     def __init__(self, sources: StatusSources) -> None:
         self._sources = sources
-        self._runner: web.AppRunner | None = None
-
-    async def start(self, address: Address) -> int:
-        """Starts to listen, and returns the port.
-
-        Raises:
-            OSError: The address is in use or does not belong to this machine.
-        """
-        runner = web.AppRunner(
-            self.application(),
-            access_log=None,
-            shutdown_timeout=1.0,
-            handler_cancellation=True,
-            max_line_size=LINE_BYTES_MAX,
-            max_field_size=HEADER_BYTES_MAX,
-        )
-        self._runner = runner
-        await runner.setup()
-        await web.TCPSite(runner, address.host, address.port, backlog=BACKLOG).start()
-        return int(runner.addresses[0][1])
-
-    async def close(self) -> None:
-        """Stops listening. Can be called twice."""
-        runner, self._runner = self._runner, None
-        if runner is not None:
-            await runner.cleanup()
 
     def application(self) -> web.Application:
         """Returns the web application with its routes."""

@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import signal
 import sys
 from typing import TYPE_CHECKING, Self
 
@@ -29,6 +28,7 @@ from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.build import build_server, logger_of, needs_repair
 from rendezvous_raft.system.host_names import HostNames
+from rendezvous_raft.system.signals import on_signals
 from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
@@ -196,17 +196,14 @@ class StopSignals:
         """Set by the first signal: shut down gracefully."""
         self.second = asyncio.Event()
         """Set by the second signal: cancel the calls in progress."""
+        self._handlers = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._arrived)
+        self._handlers.enter_context(on_signals(lambda _number: self._arrived()))
         return self
 
     def __exit__(self, *exception: object) -> None:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
+        self._handlers.close()
 
     def _arrived(self) -> None:
         (self.second if self.first.is_set() else self.first).set()
