@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rendezvous_raft import errors
-from rendezvous_raft.interceptor.commands import PART_BYTES, VERSION, Log, Report, Settle
+from rendezvous_raft.interceptor.commands import PART_BYTES, VERSION, Report, Settle
 from rendezvous_raft.interceptor.differences import Kind
 from rendezvous_raft.interceptor.digests import (
     DIGEST_BYTES,
@@ -19,6 +19,7 @@ from rendezvous_raft.interceptor.digests import (
     digest_of,
     status_of,
 )
+from rendezvous_raft.interceptor.log import Log
 from rendezvous_raft.interceptor.machine import is_read
 from rendezvous_raft.interceptor.messages import Answer, has_path
 from rendezvous_raft.interceptor.settings import MIB, ReplicaConfig

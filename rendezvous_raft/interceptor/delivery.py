@@ -20,15 +20,7 @@ from typing import TYPE_CHECKING
 from rendezvous_raft import errors
 from rendezvous_raft.interceptor import snapshots
 from rendezvous_raft.interceptor.application import CANNOT_START, STOP_S, Application, Broken, Stuck
-from rendezvous_raft.interceptor.commands import (
-    VERSION,
-    Crash,
-    Heal,
-    Log,
-    Rejoin,
-    Reset,
-    Snapshot,
-)
+from rendezvous_raft.interceptor.commands import VERSION, Crash, Heal, Rejoin, Reset, Snapshot
 from rendezvous_raft.interceptor.comparison import Comparison
 from rendezvous_raft.interceptor.differences import (
     SAMPLE_BYTES,
@@ -38,6 +30,7 @@ from rendezvous_raft.interceptor.differences import (
     request_line,
 )
 from rendezvous_raft.interceptor.digests import NO_ANSWER, UNCHECKED, conflict
+from rendezvous_raft.interceptor.log import Log
 from rendezvous_raft.interceptor.machine import Request, is_read
 from rendezvous_raft.interceptor.messages import (
     Answer,

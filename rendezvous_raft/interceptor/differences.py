@@ -20,7 +20,7 @@ from rendezvous_raft.interceptor.digests import NO_ANSWER, status_of
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
-    from rendezvous_raft.interceptor.commands import Log
+    from rendezvous_raft.interceptor.log import Log
     from rendezvous_raft.observability.metrics import ReplicaMetrics
 
 FILE_NAME = "differences.json"

@@ -12,17 +12,10 @@ from pathlib import Path
 
 from rendezvous_raft import errors
 from rendezvous_raft.interceptor.application import Application
-from rendezvous_raft.interceptor.commands import (
-    TIMEOUT_S,
-    Command,
-    Log,
-    Outcome,
-    Result,
-    Skip,
-    packed,
-)
+from rendezvous_raft.interceptor.commands import Command, Outcome, Result, Skip, packed
 from rendezvous_raft.interceptor.delivery import REPORT_S, TICK_S, Delivery
 from rendezvous_raft.interceptor.differences import Differences, write_whole
+from rendezvous_raft.interceptor.log import TIMEOUT_S, Log
 from rendezvous_raft.interceptor.machine import KIND, History
 from rendezvous_raft.interceptor.proxy import Proxy
 from rendezvous_raft.interceptor.relay import Relay

@@ -14,7 +14,8 @@ from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, web
 from aiohttp.http import HttpProcessingError, RawRequestMessage
 
 from rendezvous_raft import errors
-from rendezvous_raft.interceptor.commands import PART_BYTES, TIMEOUT_S, Log, Order, Outcome
+from rendezvous_raft.interceptor.commands import PART_BYTES, Order, Outcome
+from rendezvous_raft.interceptor.log import TIMEOUT_S, Log
 from rendezvous_raft.interceptor.messages import (
     HEADERS_MAX,
     LINE_BYTES_MAX,

@@ -17,7 +17,6 @@ from rendezvous_raft import errors
 from rendezvous_raft.interceptor.commands import (
     PART_BYTES,
     Ask,
-    Log,
     Notice,
     Present,
     Rejoin,
@@ -27,6 +26,7 @@ from rendezvous_raft.interceptor.commands import (
     packed,
 )
 from rendezvous_raft.interceptor.differences import Sample
+from rendezvous_raft.interceptor.log import Log
 from rendezvous_raft.interceptor.messages import Answer
 
 if TYPE_CHECKING:

@@ -87,39 +87,6 @@ class Channel(Protocol):
         ...
 
 
-def make_channel(
-    name: str, directory: Path, *, one_way_s: float, regions: tuple[str, str]
-) -> Channel:
-    """Creates a channel, but does not start it.
-
-    Args:
-        name: One of `CHANNELS`.
-        directory: An existing, empty directory. The caller removes it.
-        one_way_s: How long a message takes from region to region.
-        regions: The writer's region, then the reader's.
-
-    Raises:
-        ModuleNotFoundError: The client library of the channel is not installed.
-    """
-    match name:
-        case "queue":
-            return QueueChannel(one_way_s)
-        case "redis-stream":
-            return RedisStreamChannel(directory, one_way_s=one_way_s, regions=regions)
-        case "rabbitmq" | "mq":
-            from rendezvous_raft.lab import broker_channels as brokers  # noqa: PLC0415 - an extra
-
-            kind = brokers.RabbitMqChannel if name == "rabbitmq" else brokers.ActiveMqChannel
-            return kind(directory, one_way_s=one_way_s)
-        case "sns" | "dynamodb-stream":
-            from rendezvous_raft.lab import aws_channels as aws  # noqa: PLC0415 - an extra
-
-            return (aws.SnsChannel if name == "sns" else aws.DynamoDbStreamChannel)(
-                directory, one_way_s=one_way_s
-            )
-    raise ValueError(f"there is no channel {name!r}; choose one of {', '.join(CHANNELS)}")
-
-
 class QueueChannel:
     """Delays each message in this process."""
 

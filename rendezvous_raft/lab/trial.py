@@ -36,7 +36,7 @@ from rendezvous_raft.devcluster.cluster import (
 )
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
 from rendezvous_raft.errors import NoLeader, NotReady, RendezvousError
-from rendezvous_raft.lab.channels import Channel, make_channel
+from rendezvous_raft.lab.channels import CHANNELS, Channel, QueueChannel, RedisStreamChannel
 from rendezvous_raft.lab.standalone import instrumented
 from rendezvous_raft.lab.stores.embedded import (
     EmbeddedStore,
@@ -451,3 +451,36 @@ async def _transfer_leadership(leader: DevNode, target: str) -> None:
             await client.transfer_leadership(target, timeout=LEADER_CALL_TIMEOUT_S)
         except RendezvousError:
             return  # `move_leader` tries again, perhaps with a new leader
+
+
+def make_channel(
+    name: str, directory: Path, *, one_way_s: float, regions: tuple[str, str]
+) -> Channel:
+    """Creates a channel, but does not start it.
+
+    Args:
+        name: One of `CHANNELS`.
+        directory: An existing, empty directory. The caller removes it.
+        one_way_s: How long a message takes from region to region.
+        regions: The writer's region, then the reader's.
+
+    Raises:
+        ModuleNotFoundError: The client library of the channel is not installed.
+    """
+    match name:
+        case "queue":
+            return QueueChannel(one_way_s)
+        case "redis-stream":
+            return RedisStreamChannel(directory, one_way_s=one_way_s, regions=regions)
+        case "rabbitmq" | "mq":
+            from rendezvous_raft.lab import broker_channels as brokers  # noqa: PLC0415 - an extra
+
+            kind = brokers.RabbitMqChannel if name == "rabbitmq" else brokers.ActiveMqChannel
+            return kind(directory, one_way_s=one_way_s)
+        case "sns" | "dynamodb-stream":
+            from rendezvous_raft.lab import aws_channels as aws  # noqa: PLC0415 - an extra
+
+            return (aws.SnsChannel if name == "sns" else aws.DynamoDbStreamChannel)(
+                directory, one_way_s=one_way_s
+            )
+    raise ValueError(f"there is no channel {name!r}; choose one of {', '.join(CHANNELS)}")

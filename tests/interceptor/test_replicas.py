@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 import pytest
 from replicas import APP, running, until
 
-from rendezvous_raft.interceptor import commands, delivery, machine, proxy
+from rendezvous_raft.interceptor import delivery, machine, proxy
 from rendezvous_raft.interceptor.application import reserve_port
 from rendezvous_raft.interceptor.interceptor import ask_to_skip
 from rendezvous_raft.types import Role
@@ -107,7 +107,7 @@ async def test_reads_without_an_entry(tmp_path, monkeypatch):
         await b.stop()
         await c.stop()
         monkeypatch.setattr(proxy, "TIMEOUT_S", 0.1)
-        monkeypatch.setattr(commands, "TIMEOUT_S", 0.1)
+        monkeypatch.setattr("rendezvous_raft.interceptor.log.TIMEOUT_S", 0.1)
         assert (await a.call("GET /lines")).body == b"a\nb\nc"
         assert (await a.call("GET /lines", Rendezvous_Index=4)).status == 503
         assert (await a.call("GET /lines", Rendezvous_Read="linearizable")).status == 503

@@ -12,8 +12,9 @@ import pytest
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.context import use_context
-from rendezvous_raft.lab.channels import CHANNELS, Channel, ChannelError, make_channel
+from rendezvous_raft.lab.channels import CHANNELS, Channel, ChannelError
 from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.trial import make_channel
 from rendezvous_raft.propagation import find_context
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
