@@ -100,7 +100,7 @@ def test_constants_that_avoid_loading_the_settings_agree_with_them():
 
 def test_the_commands_of_a_first_day_come_first():
     text = CliRunner().invoke(app, ["--help"]).stdout
-    listed = sorted((one.name for one in COMMANDS), key=lambda name: text.index(f"\n  {name} "))
+    listed = sorted((one.name for one in COMMANDS), key=lambda name: text.index(f"\n  {name}  "))
     assert listed[:5] == ["init", "run", "doctor", "demo", "dev"]
     assert listed[-1] == "bench"
     assert re.search(r"\n +rendezvous (.*)", text)[1].startswith("init --standalone")
