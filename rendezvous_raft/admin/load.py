@@ -14,8 +14,8 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -64,6 +64,13 @@ class Tally:
     def problems(self) -> list[str]:
         """A sentence for each kind of error."""
         return [f"{count} failed with {name}" for name, count in self.errors.items()]
+
+    @contextmanager
+    def timing(self) -> Iterator[None]:
+        """Records the latency of the block, unless the block raises."""
+        began_s = time.monotonic()
+        yield
+        self.latencies_ms.append((time.monotonic() - began_s) * 1_000)
 
     def each(self, total: float) -> float:
         """Divides a total by the calls that succeeded."""

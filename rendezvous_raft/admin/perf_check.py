@@ -91,23 +91,17 @@ class PerfCheck:
         # A global branch and a wait that does not block leave the metrics of regions alone.
         client, name = self._client, f"{SERVICE}-{secrets.token_hex(12)}"
         self._unclosed[name] = None
-        with self._timed("register"):
+        with self.calls["register"].timing():
             await client.register_branch(
                 SERVICE, branch_id=name, request_id=name, monitored=False, timeout=TIMEOUT_S
             )
-        with self._timed("close"):
+        with self.calls["close"].timing():
             closed = await client.close_branch(name, timeout=TIMEOUT_S)
         del self._unclosed[name]
-        with self._timed("wait"):
+        with self.calls["wait"].timing():
             await client.wait_request(
                 name, min_revision=closed.revision, timeout=TIMEOUT_S, on_timeout="raise"
             )
-
-    @contextlib.contextmanager
-    def _timed(self, call: str) -> Iterator[None]:
-        began_s = time.monotonic()
-        yield
-        self.calls[call].latencies_ms.append((time.monotonic() - began_s) * 1_000)
 
     async def _close_the_rest(self) -> None:
         names = list(self._unclosed)

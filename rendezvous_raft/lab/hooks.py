@@ -1,90 +1,49 @@
-#!/usr/bin/env python3
 """Measures the latency that `/v1/fresh` and `/v1/wait` add to a request, with an idle replica.
 
-    python scripts/bench_hooks.py
-
-Starts PostgreSQL with a standby, a node and a monitor, each as a process on this machine. Calls the
-hooks as a proxy does: one call at a time, on a connection that stays open. `/livez` shows the cost
-of HTTP alone. The servers of PostgreSQL do not sync to the disk.
+The calls are those of a proxy: one at a time, on a connection that stays open.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
-import statistics
 import sys
-import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
 
-from rendezvous_raft import AsyncClient
+from rendezvous_raft.admin.load import Tally
+from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.capacity import Announce
+from rendezvous_raft.lab.local_cluster import SERVICE
+from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.settings.toml import to_toml
 
-SERVICE, REGION = "posts", "us"
+REGION = "us"
 QUERY = f"?service={SERVICE}&region={REGION}&timeout=30s"
 START_S = 60.0
 PAUSE_S = 0.01
 """Before each call, so that it finds all servers idle."""
-PROGRAM = (sys.executable, "-m", "rendezvous_raft")
+STANDALONE_CALLS_MAX = 20
+"""The node has no branch for these writes, so each call is slow."""
 
 
-async def start(stack: AsyncExitStack, directory: Path, store: PostgresStore) -> list[str]:
-    """Starts the node and the monitor. Returns the address for gRPC, and both for HTTP."""
-    addresses = grpc, node, monitor = [f"{LOOPBACK}:{port}" for port in free_ports(3)]
-    settings = directory / "monitor.toml"
-    settings.write_text(
-        f'endpoints = ["{grpc}"]\nhttp_address = "{monitor}"\n'
-        f'[[watch]]\nservice = "{SERVICE}"\nregion = "{REGION}"\n'
-        f"checkpoint_url = {json.dumps(store.url(store.writer_region))}\n"
-        f'probe = {{ kind = "postgres", endpoints = [{json.dumps(store.url(REGION))}] }}\n'
-    )
-    node_flags = ["--grpc-address", grpc, "--http-address", node, f"--data-dir={directory}/node"]
-    for name, address, arguments in (
-        ("node", node, ["server", "run", *node_flags]),
-        ("monitor", monitor, ["monitor", "run", "-c", str(settings)]),
-    ):
-        process = NodeProcess(
-            name=name,
-            command=[*PROGRAM, *arguments],
-            http_address=address,
-            log_path=directory / f"{name}.log",
-        )
-        await process.start()
-        stack.push_async_callback(process.stop)
-        await process.wait_until_ready(time.monotonic() + START_S)
-    return addresses
-
-
-async def report(http: aiohttp.ClientSession, name: str, url: str, contexts: list[str]) -> None:
-    """Makes a call for each context, and prints the latencies. The first call only connects."""
-    latencies_ms = []
-    for context in contexts:
-        await asyncio.sleep(PAUSE_S)
-        began_s = time.perf_counter()
-        async with http.get(url, headers={CONTEXT_HEADER: context}) as response:
-            body = await response.text()
-        latencies_ms.append((time.perf_counter() - began_s) * 1_000)
-        if not response.ok:
-            raise SystemExit(f"{name}: {response.status} {body}")
-    cuts = statistics.quantiles(latencies_ms[1:], n=100, method="inclusive")
-    print(f"{name:<46}{len(contexts) - 1:>6}{cuts[49]:>10.2f}{cuts[98]:>10.2f}")
-
-
-async def run(calls: int, directory: Path) -> None:
-    """Prints the table."""
+async def measure_hooks(directory: Path, announce: Announce, *, calls: int) -> Report:
+    """Calls each hook `calls` times. `/livez` shows the cost of HTTP alone."""
+    setup = "PostgreSQL with a standby, neither syncing to the disk, one node and one monitor."
+    report = Report("Latency of the hooks", setup, ("call", "count", "p50_ms", "p99_ms"))
     ids = IdFactory()
     async with AsyncExitStack() as stack:
+        announce("Starting the servers")
         store = await stack.enter_async_context(PostgresStore(directory, one_way_s=0.0))
-        grpc, node, monitor = await start(stack, directory, store)
+        grpc, node, monitor = await _start(stack, directory, store)
         client = await stack.enter_async_context(AsyncClient(grpc, region=REGION))
         http = await stack.enter_async_context(aiohttp.ClientSession())
 
@@ -102,19 +61,61 @@ async def run(calls: int, directory: Path) -> None:
 
         unused = [f"1;r={ids.request_id()}" for _ in range(calls + 1)]
         written = [await write(is_registered=True) for _ in unused]
-        standalone = [await write(is_registered=False) for _ in range(21)]
+        standalone = [await write(is_registered=False) for _ in unused[: STANDALONE_CALLS_MAX + 1]]
         wait = f"http://{node}/v1/wait{QUERY}"
-        print(f"{'':<46}{'calls':>6}{'p50 ms':>10}{'p99 ms':>10}")
-        await report(http, "/livez", f"http://{node}/livez", unused)
-        await report(http, "/v1/fresh", f"http://{monitor}/v1/fresh{QUERY}", unused)
-        await report(http, "/v1/wait, no write", wait, unused)
-        await report(http, "/v1/wait, a visible write", wait, written)
-        await report(http, "/v1/wait, a visible write, standalone writer", wait, standalone)
+        for name, url, contexts in (
+            ("/livez", f"http://{node}/livez", unused),
+            ("/v1/fresh", f"http://{monitor}/v1/fresh{QUERY}", unused),
+            ("/v1/wait, no write", wait, unused),
+            ("/v1/wait, a visible write", wait, written),
+            ("/v1/wait, a visible write, standalone writer", wait, standalone),
+        ):
+            announce(name)
+            tally = await _call(http, url, contexts)
+            report.rows.append({"call": name, **tally.figures})
+            report.problems += (f"{name}: {problem}" for problem in tally.problems)
+    report.panels.append(Panel("Median", report.rows, "p50_ms", "{call}"))
+    return report
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--calls", type=int, default=300, help="for each line  [default: 300]")
-    with tempfile.TemporaryDirectory() as scratch:
-        Path(scratch).chmod(0o711)  # PostgreSQL runs as another user than root
-        asyncio.run(run(max(2, parser.parse_args().calls), Path(scratch)))
+async def _start(stack: AsyncExitStack, directory: Path, store: PostgresStore) -> list[str]:
+    """Starts the node and the monitor. Returns the address for gRPC, and both for HTTP."""
+    addresses = grpc, node, monitor = [f"{LOOPBACK}:{port}" for port in free_ports(3)]
+    watch = {
+        "service": SERVICE,
+        "region": REGION,
+        "checkpoint_url": store.url(store.writer_region),
+        "probe": {"kind": "postgres", "endpoints": [store.url(REGION)]},
+    }
+    settings = directory / "monitor.toml"
+    text = to_toml({"endpoints": [grpc], "http_address": monitor, "watch": [watch]})
+    settings.write_text(text, encoding="utf-8")
+    node_flags = ["--grpc-address", grpc, "--http-address", node, f"--data-dir={directory}/node"]
+    for name, address, arguments in (
+        ("node", node, ["server", "run", *node_flags]),
+        ("monitor", monitor, ["monitor", "run", "-c", str(settings)]),
+    ):
+        process = NodeProcess(
+            name=name,
+            command=[sys.executable, "-m", "rendezvous_raft", *arguments],
+            http_address=address,
+            log_path=directory / f"{name}.log",
+        )
+        await process.start()
+        stack.push_async_callback(process.stop)
+        await process.wait_until_ready(time.monotonic() + START_S)
+    return addresses
+
+
+async def _call(http: aiohttp.ClientSession, url: str, contexts: Sequence[str]) -> Tally:
+    """Makes a call for each context. The latency of the first one, which connects, is left out."""
+    tally = Tally()
+    for number, context in enumerate(contexts):
+        await asyncio.sleep(PAUSE_S)
+        with (tally if number else Tally()).timing():
+            async with http.get(url, headers={CONTEXT_HEADER: context}) as response:
+                await response.read()
+        if not response.ok:
+            status = f"status {response.status}"
+            tally.errors[status] = tally.errors.get(status, 0) + 1
+    return tally

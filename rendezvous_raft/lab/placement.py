@@ -1,165 +1,123 @@
-#!/usr/bin/env python3
 """Measures what the placement of the voters costs: writes and reads from each region.
 
-    python scripts/bench_placement.py
-    python scripts/bench_placement.py --layout one-per-region --rtt-ms eu-us=90,eu-ap=160,us-ap=200
-
-Starts a real cluster for each layout on this machine, with emulated distances between its regions.
-Moves the leadership to each region that has a voter, and calls the node of every region from a
-client beside it. Prints the medians of these calls, in milliseconds:
-
-    register   registers a branch
-    close      closes it in the region of the client
-    release    the same close, until a wait that it unblocks has ended at the same node
-    wait       waits for a request without open branches, with its context
-    check      checks the same request
+| column | call |
+|---|---|
+| register | registers a branch |
+| close | closes it in the region of the client |
+| release | the same close, until a wait that it unblocks has ended at the same node |
+| wait | waits for a request without open branches, with its context |
+| check | checks the same request |
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import statistics
-import tempfile
-import time
-from collections.abc import Awaitable
-from dataclasses import dataclass, field
+from collections import defaultdict
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
+from typing import TypeVar
 
-from rendezvous_raft import AsyncClient, MemberSpec, Role
+from rendezvous_raft.admin.load import Tally
+from rendezvous_raft.client import AsyncClient, MemberSpec
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import DevNode, RegionLatencies
+from rendezvous_raft.lab.capacity import Announce
+from rendezvous_raft.lab.local_cluster import SERVICE
+from rendezvous_raft.lab.report import Panel, Report, Row
 
 REGIONS = ("eu", "us", "ap")
-SERVICE = "post-storage"
-MEASURES = ("register", "close", "release", "wait", "check")
+CALLS = ("register", "close", "release", "wait", "check")
 PARK_S = 0.02
 """Time for a wait to reach its node before the branch is closed."""
-
-
-@dataclass(frozen=True)
-class Layout:
-    """Regions of the voters, and of the members without a vote."""
-
-    voters: tuple[str, ...]
-    others: tuple[str, ...] = ()
-
-
-LAYOUTS = {
-    "one-per-region": Layout(("eu", "us", "ap")),
-    "main-region": Layout(("eu", "eu", "us"), ("ap",)),
-    "one-region": Layout(("eu", "eu", "eu"), ("us", "ap")),
-    "five-voters": Layout(("eu", "eu", "us", "us", "ap")),
-    "two-regions": Layout(("eu", "eu", "us", "us")),
+LAYOUTS: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
+    "one-per-region": (("eu", "us", "ap"), ()),
+    "main-region": (("eu", "eu", "us"), ("ap",)),
+    "one-region": (("eu", "eu", "eu"), ("us", "ap")),
+    "five-voters": (("eu", "eu", "us", "us", "ap"), ()),
+    "two-regions": (("eu", "eu", "us", "us"), ()),
 }
+"""The regions of the voters, and those of the members without a vote."""
+_T = TypeVar("_T")
 
 
-@dataclass
-class Timings:
-    """Durations of the calls from one region, in milliseconds."""
-
-    by_measure: dict[str, list[float]] = field(
-        default_factory=lambda: {measure: [] for measure in MEASURES}
-    )
-
-    async def time(self, measure: str, call: Awaitable[object]) -> None:
-        """Awaits `call` and stores how long it took."""
-        began_s = time.perf_counter()
-        await call
-        self.by_measure[measure].append((time.perf_counter() - began_s) * 1000)
-
-    def medians(self) -> str:
-        """Returns one column for each measure."""
-        return "".join(f"{statistics.median(self.by_measure[name]):10.1f}" for name in MEASURES)
-
-
-async def take_votes(client: AsyncClient, nodes: tuple[DevNode, ...]) -> None:
-    """Adds `nodes`, which vote, to the cluster again as members without a vote."""
-    for node in nodes:
-        await client.remove_member(node.name)
-        await client.add_member(
-            MemberSpec(
-                name=node.name,
-                region=node.region,
-                raft_address=node.raft_address,
-                grpc_address=node.grpc_address,
-                http_address=node.http_address,
-                non_voter=True,
-            )
+async def measure_placement(
+    directory: Path,
+    announce: Announce,
+    *,
+    layouts: Sequence[str],
+    latencies: RegionLatencies,
+    count: int,
+) -> Report:
+    """Starts a cluster for each layout, and lets each region that has a voter lead in turn."""
+    setup = f"Medians of {count} calls, each from a client beside the node of its region. The distances are emulated."
+    columns = ("layout", "leader", "client", *(f"{call}_ms" for call in CALLS))
+    report = Report("Latency by the placement of the voters", setup, columns)
+    for name in layouts:
+        announce(name)
+        voters, others = LAYOUTS[name]
+        regions = voters + others
+        settings = ClusterSettings(
+            node_count=len(regions), regions=regions, data_dir=directory / name, latencies=latencies
         )
+        async with (
+            DevCluster(settings, report=lambda _event: None) as cluster,
+            AsyncClient(cluster.endpoints) as client,
+        ):
+            first = {region: cluster.nodes[regions.index(region)] for region in regions}
+            await _lead(client, cluster.nodes[0])
+            for node in cluster.nodes[len(voters) :]:
+                await _take_vote(client, node)
+            for leader in dict.fromkeys(voters):
+                await _lead(client, first[leader])
+                rows = await asyncio.gather(*(_measure(node, count) for node in first.values()))
+                report.rows += ({"layout": name, "leader": leader, **row} for row in rows)
+    label = "{layout}, led in {leader}, from {client}"
+    report.panels.append(Panel("Registration", report.rows, "register_ms", label))
+    return report
 
 
-async def lead(client: AsyncClient, node: DevNode) -> None:
-    """Makes `node` the leader."""
+async def _lead(client: AsyncClient, node: DevNode) -> None:
     async with AsyncClient(node.grpc_address) as own:
-        if (await own.cluster_status()).role is not Role.LEADER:
+        if (await own.cluster_status()).leader != node.name:
             await client.transfer_leadership(node.name)
 
 
-async def measure(node: DevNode, count: int) -> Timings:
+async def _take_vote(client: AsyncClient, node: DevNode) -> None:
+    """Adds a voter to the cluster again, as a member without a vote."""
+    await client.remove_member(node.name)
+    await client.add_member(
+        MemberSpec(
+            name=node.name,
+            region=node.region,
+            raft_address=node.raft_address,
+            grpc_address=node.grpc_address,
+            http_address=node.http_address,
+            non_voter=True,
+        )
+    )
+
+
+async def _measure(node: DevNode, count: int) -> Row:
     """Makes each call `count` times from the region of `node`, one at a time."""
-    timings = Timings()
+    tallies: dict[str, Tally] = defaultdict(Tally)
+
+    async def timed(name: str, call: Awaitable[_T]) -> _T:
+        with tallies[name].timing():
+            return await call
+
     async with AsyncClient(node.grpc_address, region=node.region) as client:
         for number in range(count + 1):
             if number == 1:
-                timings = Timings()  # the first round also opened the connection
+                tallies.clear()  # the first round also opened the connection
             with client.request():
-                branch_id = f"{SERVICE}-{time.time_ns()}-{node.name}"
-                register = client.register_branch(SERVICE, regions=REGIONS, branch_id=branch_id)
-                await timings.time("register", register)
+                branch = await timed("register", client.register_branch(SERVICE, regions=REGIONS))
                 blocked = asyncio.create_task(client.wait_request(service=SERVICE))
                 await asyncio.sleep(PARK_S)
-                close = timings.time("close", client.close_branch(branch_id, node.region))
-                await asyncio.gather(timings.time("release", blocked), close)
-                await timings.time("wait", client.wait_request(service=SERVICE))
-                await timings.time("check", client.check_request(service=SERVICE))
-    return timings
-
-
-async def run(name: str, layout: Layout, latencies: RegionLatencies, count: int) -> None:
-    """Measures one layout and prints a line for each region of the leader and of the client."""
-    with tempfile.TemporaryDirectory() as directory:
-        regions = layout.voters + layout.others
-        settings = ClusterSettings(
-            node_count=len(regions),
-            regions=regions,
-            data_dir=Path(directory),
-            latencies=latencies,
-        )
-        async with DevCluster(settings, report=print) as cluster:
-            voters = cluster.nodes[: len(layout.voters)]
-            node_by_region = {node.region: node for node in reversed(cluster.nodes)}
-            async with AsyncClient(cluster.endpoints) as client:
-                await lead(client, voters[0])
-                await take_votes(client, cluster.nodes[len(voters) :])
-                for region in dict.fromkeys(layout.voters):
-                    await lead(client, node_by_region[region])
-                    nodes = node_by_region.values()
-                    results = await asyncio.gather(*(measure(node, count) for node in nodes))
-                    for node, timings in sorted(
-                        zip(nodes, results, strict=True),
-                        key=lambda pair: regions.index(pair[0].region),
-                    ):
-                        print(f"{name:16}{region:8}{node.region:8}{timings.medians()}", flush=True)
-
-
-async def main(names: list[str], latencies: RegionLatencies, count: int) -> None:
-    """Measures the layouts one after the other."""
-    columns = "".join(f"{measure:>10}" for measure in MEASURES)
-    print(f"{'layout':16}{'leader':8}{'client':8}{columns}")
-    for name in names:
-        await run(name, LAYOUTS[name], latencies, count)
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--layout", choices=LAYOUTS, action="append", help="default: all of them")
-    parser.add_argument(
-        "--rtt-ms", default="eu-us=90,eu-ap=160,us-ap=200", help="round trips between regions"
-    )
-    parser.add_argument("--count", type=int, default=15, help="calls of each kind")
-    arguments = parser.parse_args()
-    rtt_ms = RegionLatencies.parse(arguments.rtt_ms, regions=REGIONS)
-    asyncio.run(main(arguments.layout or list(LAYOUTS), rtt_ms, arguments.count))
+                close = timed("close", client.close_branch(branch.branch_id, node.region))
+                await asyncio.gather(timed("release", blocked), close)
+                await timed("wait", client.wait_request(service=SERVICE))
+                await timed("check", client.check_request(service=SERVICE))
+    return {
+        "client": node.region,
+        **{f"{call}_ms": tallies[call].figures["p50_ms"] for call in CALLS},
+    }

@@ -83,6 +83,52 @@ def test_gateway_measures_both_calls_on_both_routes(bench, monkeypatch):
     assert len(answer["ratios"]) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.long
+def test_markers_in_redis_do_not_grow_with_the_writes(bench):
+    rows = bench("markers --case pool,connections-cluster --writes 200")["rows"]
+    assert [row["writes"] for row in rows] == [40, 80, 120, 160, 200] * 2
+    assert all(0 < row["markers"] < 40 for row in rows)
+    assert rows[4]["connections"] < 40 < rows[9]["connections"]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_markers_in_postgres_fail_if_the_run_is_too_short(invoke, tmp_path, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.lab.markers.ROW_AGE_S_MAX", 3_600)
+    outcome = invoke(f"bench markers --case postgres --writes 10 -o json --output-dir {tmp_path}")
+    answer = json.loads(outcome.stdout)
+    assert outcome.exit_code == ExitCode.FAILED
+    assert answer["problems"] == ["postgres: the run was too short to show a limit; raise --writes"]
+    assert all(0 < row["markers"] <= row["writes"] for row in answer["rows"])
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_hooks_calls_each_hook(bench):
+    assert [row["count"] for row in bench("hooks --calls 2")["rows"]] == [2] * 5
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_sizing_reports_each_node(bench):
+    answer = bench("sizing --rate 20 --duration 0.5s --requests 50")
+    assert sorted(row["role"] for row in answer["rows"]) == ["follower", "follower", "leader"]
+    assert all(row["kB_between_nodes"] > 0 for row in answer["rows"])
+    assert [row["requests"] for row in answer["open_requests"]] == [50] * 3
+    assert all(row["MB_on_disk"] > 0 for row in answer["open_requests"])
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_placement_lets_each_region_with_a_voter_lead(bench):
+    rows = bench("placement --layout main-region --count 1")["rows"]
+    assert [(row["leader"], row["client"]) for row in rows] == [
+        (leader, client) for leader in ("eu", "us") for client in ("eu", "us", "ap")
+    ]
+    assert all(row["release_ms"] is not None for row in rows)
+
+
 async def test_path_counts_a_stale_read() -> None:
     class Forgetful(path._Application):
         def _prepare(self) -> None:

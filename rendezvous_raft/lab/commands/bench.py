@@ -1,6 +1,6 @@
 """`rendezvous bench`: measures what Rendezvous adds to real datastores.
 
-The benchmarks of the cluster itself are in `bench_cluster.py`.
+The benchmarks of the cluster itself are in `cluster.py`.
 """
 
 from __future__ import annotations

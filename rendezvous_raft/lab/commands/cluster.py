@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from rendezvous_raft.admin.figures import cell
+from rendezvous_raft.cli.dev import parse_latencies
 from rendezvous_raft.cli.options import DURATION
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, output_options, same_command, session_of
@@ -22,8 +23,10 @@ from rendezvous_raft.lab import capacity
 from rendezvous_raft.lab.ceilings import measure_ceilings, measure_gateway
 from rendezvous_raft.lab.commands.trials import latencies_of, region_options, run_in_directory
 from rendezvous_raft.lab.path import CONNECTIONS, WITHOUT_CLUSTER, measure_path
+from rendezvous_raft.lab.placement import LAYOUTS, REGIONS, measure_placement
 from rendezvous_raft.lab.post_notification_report import BenchmarkDirectory
 from rendezvous_raft.lab.report import Report, heading
+from rendezvous_raft.lab.sizing import RTT_MS, measure_sizing
 from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.stores.process import find_program
 from rendezvous_raft.lab.trial import Progress
@@ -33,6 +36,7 @@ from rendezvous_raft.system.installation import install_command, installed_versi
 OUTSTANDING_MAX = 10_000
 PACKAGES = {"redis-server": "redis-server", "etcd": "etcd-server", "h2load": "nghttp2-client"}
 """The package of Debian for each program."""
+MARKER_CASES = ("pool", "connections", "pool-cluster", "connections-cluster", "postgres")
 COMMANDS: list[click.Command] = []
 _Decorator = Callable[[Any], Any]
 
@@ -339,6 +343,87 @@ def social(
         latencies=latencies,
         ncc=ncc,
         wait_for="" if wait_for == "all" else wait_for,
+    )
+
+
+@_command("markers", "markers --case postgres --writes 20000")
+@click.option(
+    "--case",
+    "cases",
+    type=click.Choice(MARKER_CASES),
+    multiple=True,
+    help="All but postgres use Redis: with a pool or with a connection for each write, and"
+    " standalone or with a cluster. Repeatable.  [default: all]",
+)
+@click.option(
+    "--writes",
+    type=click.IntRange(5),
+    default=200_000,
+    show_default=True,
+    metavar="N",
+    help="Writes of each case.",
+)
+def markers(*, cases: Sequence[str], writes: int, output_dir: Path) -> None:
+    """Measure how much room the markers take in Redis and PostgreSQL.
+
+    Fails if the markers in Redis reach 1 MB, or if PostgreSQL keeps a marker that should have been
+    deleted. Needs redis-server and PostgreSQL.
+    """
+    from rendezvous_raft.lab.markers import measure_markers  # noqa: PLC0415 - loads drivers
+
+    _run(measure_markers, output_dir, cases=[*dict.fromkeys(cases or MARKER_CASES)], writes=writes)
+
+
+@_command("hooks")
+@_number("--calls", 300, 100_000, "Calls of each kind.")
+def hooks(*, calls: int, output_dir: Path) -> None:
+    """Measure the latency that /v1/fresh and /v1/wait add to a request.
+
+    Calls the hooks as a proxy does, while the replica is up to date. Needs PostgreSQL.
+    """
+    from rendezvous_raft.lab.hooks import measure_hooks  # noqa: PLC0415 - loads drivers
+
+    _run(measure_hooks, output_dir, calls=calls)
+
+
+@_command("sizing", "sizing --rate 100,200 --duration 20s")
+@_number("--rate", (100, 400), 10_000, "Start requests on schedule, so many per second.")
+@_duration("10s")
+@_number("--requests", 50_000, 5_000_000, "Open requests to fill the state with.")
+def sizing(*, rate: Sequence[int], duration: float, requests: int, output_dir: Path) -> None:
+    """Measure what a request costs a cluster: CPU time, memory, disk and network.
+
+    Each request has one branch in two regions, a wait and two closes. The three nodes are 90 to
+    200 ms apart.
+    """
+    _run(measure_sizing, output_dir, rates=rate, seconds=duration, requests=requests)
+
+
+@_command("placement", "placement --layout one-per-region --rtt-ms eu-us=75,eu-ap=230,us-ap=160")
+@click.option(
+    "--layout",
+    "layouts",
+    type=click.Choice(tuple(LAYOUTS)),
+    multiple=True,
+    help="Where the voters are. Repeatable.  [default: all]",
+)
+@click.option(
+    "--rtt-ms",
+    default=RTT_MS,
+    show_default=True,
+    metavar="A-B=MS,…",
+    help="Emulated round-trip times between eu, us and ap in milliseconds.",
+)
+@_number("--count", 15, 10_000, "Calls of each kind.")
+def placement(*, layouts: Sequence[str], rtt_ms: str, count: int, output_dir: Path) -> None:
+    """Measure calls from each region, by where the voters and the leader are.
+
+    The column `release` is the time from the start of a close until a wait that it unblocks has
+    ended. `wait` and `check` find no open branch.
+    """
+    options = {"layouts": [*dict.fromkeys(layouts or LAYOUTS)], "count": count}
+    _run(
+        measure_placement, output_dir, latencies=parse_latencies(rtt_ms, regions=REGIONS), **options
     )
 
 
