@@ -109,7 +109,8 @@ def save(ctx: click.Context, /, *, file: Path, force: bool, local: bool) -> None
     """
     session = session_of(ctx)
     shards = run(session, lambda: backup_files(session, file, force=force), writes=False)
-    saved, missing = [], []
+    saved: list[dict[str, object]] = []
+    missing: list[str] = []
     for name, nodes, own in shards:
         work = partial(save_backup, nodes, own, force=force, local=local, note=session.note)
         if not name:

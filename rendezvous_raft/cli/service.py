@@ -5,13 +5,9 @@ from __future__ import annotations
 import click
 
 from rendezvous_raft.admin.shards import forget_service
-from rendezvous_raft.cli.options import DURATION
+from rendezvous_raft.cli.options import timeout_option
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, fail, run, session_of, shared_options
-
-_timeout_option = click.option(
-    "--timeout", type=DURATION, help="Give up after this time, such as 500ms.  [default: 10s]"
-)
 
 
 @click.group()
@@ -24,10 +20,10 @@ def service() -> None:
 
 
 @service.command("list", epilog=examples("rendezvous service list"))
-@_timeout_option
+@timeout_option
 @shared_options
 @click.pass_context
-def list_services(ctx: click.Context, /, *, timeout: float | None) -> None:
+def list_services(ctx: click.Context, /, *, timeout: float) -> None:
     """List the announced services with their regions."""
     session = session_of(ctx)
 
@@ -51,10 +47,10 @@ def list_services(ctx: click.Context, /, *, timeout: float | None) -> None:
 )
 @click.argument("name", metavar="SERVICE")
 @click.option("--region", default="", help="Forget only this region.  [default: all regions]")
-@_timeout_option
+@timeout_option
 @shared_options
 @click.pass_context
-def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float | None) -> None:
+def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float) -> None:
     """Forget a service that is retired, or that a monitor has announced by mistake.
 
     Stop its monitors first, or they announce it again. Its branches stay as they are. All shards

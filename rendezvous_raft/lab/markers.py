@@ -13,7 +13,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 
 import asyncpg
@@ -102,7 +101,9 @@ async def _in_redis(url: str, case: str, writes: int, report: Report) -> None:
                 if case.startswith("connections"):
                     store.connection_pool.disconnect(inuse_connections=False)
 
-        in_thread = partial(asyncio.get_running_loop().run_in_executor, threads, write)
+        async def in_thread(key: int) -> None:
+            await asyncio.wrap_future(threads.submit(write, key))
+
         async for done in _in_steps(in_thread, writes, THREADS, report):
             keys = set(store.scan_iter(MARKER_PREFIX + "*", count=KEYS))
             size = sum(store.memory_usage(key, samples=0) or 0 for key in keys)

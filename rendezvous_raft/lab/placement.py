@@ -49,7 +49,7 @@ async def measure_placement(
     count: int,
 ) -> Report:
     """Starts a cluster for each layout, and lets each region that has a voter lead in turn."""
-    setup = f"Medians of {count} calls, each from a client beside the node of its region. The distances are emulated."
+    setup = f"Medians of {count} calls, each at the node of its region. Distances are emulated."
     columns = ("layout", "leader", "client", *(f"{call}_ms" for call in CALLS))
     report = Report("Latency by the placement of the voters", setup, columns)
     for name in layouts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.lab.channels import CHANNELS
 from rendezvous_raft.lab.plots import WITH_COLOR, WITHOUT_COLOR, plot
@@ -59,7 +59,7 @@ def draw_plots(reports: Reports, directory: Path, *, caption: str) -> list[Path]
         paths.append(directory / f"{name}.png")
         with plot(paths[-1], size, caption) as figure:
             (row,) = figure.subplots(1, len(panels), sharey=True, squeeze=False)
-            legend = {}
+            legend: dict[str, Any] = {}
             for axes, panel in zip(row, panels, strict=True):
                 draw(axes, panel)
                 axes.label_outer()

@@ -109,7 +109,11 @@ class StoreProcess:
             if await is_ready():
                 return
             await asyncio.sleep(READY_POLL_INTERVAL_S)
-        raise GeoStoreError(f"{self._child.name} did not start:\n{self._child.log_tail()}")
+        raise GeoStoreError(f"{self._child.name} did not start:\n{self.log_tail()}")
+
+    def log_tail(self) -> str:
+        """Returns the last lines that the server has written to its log."""
+        return self._child.log_tail()
 
 
 async def accepts_connections(port: int) -> bool:
