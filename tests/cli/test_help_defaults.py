@@ -49,7 +49,9 @@ def shown_defaults(command):
 def settings_of(line):
     outcome = CliRunner().invoke(app, [*line.split(), "--show-config", "-o", "json"])
     assert outcome.exit_code == 0, outcome.output
-    return {one["name"]: one["value"] for one in json.loads(outcome.stdout)}
+    found = {one["name"]: one["value"] for one in json.loads(outcome.stdout)}
+    found.pop("limits.state_bytes_max", None)  # it follows the free memory of the machine
+    return found
 
 
 @pytest.mark.parametrize("name", REQUIRED)
