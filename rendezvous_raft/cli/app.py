@@ -95,6 +95,21 @@ COMMANDS = (
         "Run a gateway: it collects the calls of many clients into streams.",
     ),
     LazyCommand(
+        "request",
+        "rendezvous_raft.cli.request:request",
+        _USE,
+        "Register, show, list, check, wait for and close requests.",
+    ),
+    LazyCommand(
+        "branch", "rendezvous_raft.cli.branch:branch", _USE, "Register and close branches."
+    ),
+    LazyCommand(
+        "watch",
+        "rendezvous_raft.cli.watch:watch",
+        _USE,
+        "Print changes of a request, or of a service in a region.",
+    ),
+    LazyCommand(
         "cluster",
         "rendezvous_raft.cli.cluster:cluster",
         _OPERATE,
@@ -144,21 +159,6 @@ COMMANDS = (
         "rendezvous_raft.cli.debug:debug",
         _OPERATE,
         "Collect status, metrics and settings of all members.",
-    ),
-    LazyCommand(
-        "request",
-        "rendezvous_raft.cli.request:request",
-        _USE,
-        "Register, show, list, check, wait for and close requests.",
-    ),
-    LazyCommand(
-        "branch", "rendezvous_raft.cli.branch:branch", _USE, "Register and close branches."
-    ),
-    LazyCommand(
-        "watch",
-        "rendezvous_raft.cli.watch:watch",
-        _USE,
-        "Print changes of a request, or of a service in a region.",
     ),
     LazyCommand(
         "replicate",
