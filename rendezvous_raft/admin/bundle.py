@@ -299,6 +299,8 @@ async def _page(member: Member, tls: ClientTlsFiles, path: str, *files: str) -> 
 
 async def _get(address: str, path: str, context: ssl.SSLContext | None) -> bytes:
     status, body = await get_page(address, path, context)
+    if status == 426:
+        raise NotHttp("the node has the setting http_tls; give the --tls-… options")
     # The page of a node that is not ready has the status 503.
     if status != 200 and not (status == 503 and path.startswith("/readyz")):
         raise ValueError(f"{path} has the status {status}")

@@ -40,8 +40,8 @@ async def get_page(
         status = re.match(rb"HTTP/1\.[01] (\d{3})", head)
         if status is None:
             raise NotHttp("no answer in HTTP; if the port uses TLS, check the --tls-… options")
-        if status[1] == b"426":
-            raise NotHttp("the node has the setting http_tls; give the --tls-… options")
+        if status[1] == b"426":  # a port with TLS says so in one short answer without a length
+            return 426, await reader.read(1024)
         length = re.search(rb"\r\ncontent-length: *(\d{1,12})\r\n", head, re.IGNORECASE)
         if length is None or int(length[1]) > PAGE_BYTES_MAX:
             raise ValueError(f"{path} states no length, or more than {PAGE_BYTES_MAX} bytes")
