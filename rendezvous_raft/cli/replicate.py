@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,8 +20,15 @@ from rendezvous_raft.cli.session import (
     output_options,
     session_of,
 )
-from rendezvous_raft.cli.settings import config_option, load, print_settings, setting_option
+from rendezvous_raft.cli.settings import (
+    SettingsCommand,
+    config_option,
+    load,
+    print_settings,
+    setting_option,
+)
 from rendezvous_raft.protocol.membership import MEMBERS_MAX
+from rendezvous_raft.system.signals import stop_event
 
 if TYPE_CHECKING:
     from rendezvous_raft.interceptor.dev import DevReplicas
@@ -32,10 +38,6 @@ if TYPE_CHECKING:
 WATCH_S = 0.5
 """How often `--dev` asks its replicas whether they serve."""
 QUIET_START_S = 15.0
-_CHOSEN_BY_DEV = (
-    *("name", "region", "members", "join", "app_address", "app_port"),
-    *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
-)
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 
 EPILOG = examples(
@@ -48,7 +50,12 @@ EPILOG = examples(
 )
 
 
-@click.command(context_settings={"allow_interspersed_args": False}, epilog=EPILOG)
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog=EPILOG,
+    cls=SettingsCommand,
+    settings="rendezvous_raft.interceptor.settings:ReplicaConfig",
+)
 @click.option(
     "--dev",
     type=click.IntRange(1, MEMBERS_MAX),
@@ -74,20 +81,17 @@ EPILOG = examples(
     " at each start.  [default with --dev: a temporary directory]",
 )
 @setting_option(
-    "--listen-address",
-    metavar="HOST:PORT",
-    help="Listen here for the clients of the application.  [default: 127.0.0.1:7680]",
+    "--listen-address", metavar="HOST:PORT", help="Listen here for the clients of the application."
 )
 @setting_option(
     "--reads",
     type=click.Choice(["ordered", "linearizable", "local"]),
-    help="How GET, HEAD and OPTIONS reach the application.  [default: ordered]",
+    help="How GET, HEAD and OPTIONS reach the application.",
 )
 @setting_option(
     "--snapshot-directory/--no-snapshot-directory",
     default=None,
-    help="Copy the working directory as a snapshot. It must have the whole state."
-    "  [default: no-snapshot-directory]",
+    help="Copy the working directory as a snapshot. It must have the whole state.",
 )
 @setting_option(
     "--snapshot-command", metavar="SHELL", help="Writes the application's state to standard output."
@@ -95,11 +99,7 @@ EPILOG = examples(
 @setting_option(
     "--restore-command", metavar="SHELL", help="Gives the application the state on standard input."
 )
-@setting_option(
-    "--snapshot-every",
-    metavar="N",
-    help="Requests between two snapshots.  [default: 10000]",
-)
+@setting_option("--snapshot-every", metavar="N", help="Requests between two snapshots.")
 @setting_option(
     "--app-template", type=_DIRECTORY, help="Files that the application has before any request."
 )
@@ -119,47 +119,36 @@ EPILOG = examples(
     help="Where the application tells the last Rendezvous-Index that it has executed. It then keeps"
     " its files, and resumes there.",
 )
-@setting_option(
-    "--app-timeout-s",
-    metavar="SECONDS",
-    help="Time for the application to answer.  [default: 60]",
-)
+@setting_option("--app-timeout-s", metavar="SECONDS", help="Time for the application to answer.")
 @setting_option(
     "--app-start-timeout-s",
     metavar="SECONDS",
-    help="Time for the application to listen, and for snapshot commands.  [default: 120]",
+    help="Time for the application to listen, and for snapshot commands.",
 )
 @setting_option(
-    "--body-bytes-max",
-    metavar="BYTES",
-    help="Larger bodies of requests get status 413.  [default: 1048576]",
+    "--body-bytes-max", metavar="BYTES", help="Larger bodies of requests get status 413."
 )
 @setting_option(
     "--history-bytes-max",
     metavar="BYTES",
-    help="Memory for the requests after the newest snapshot. Beyond it, writes get status 507."
-    "  [default: 268435456]",
+    help="Memory for the requests after the newest snapshot. Beyond it, writes get status 507.",
 )
-@setting_option(
-    "--idempotency-ttl-s",
-    metavar="SECONDS",
-    help="How long an Idempotency-Key lasts.  [default: 600]",
-)
+@setting_option("--idempotency-ttl-s", metavar="SECONDS", help="How long an Idempotency-Key lasts.")
 @setting_option(
     "--unchecked-paths",
     metavar="PATH,…",
-    help="Beginnings of the paths whose answers may differ between replicas.  [default: none]",
+    help="Beginnings of the paths whose answers may differ between replicas.",
 )
 @setting_option(
     "--on-difference",
     type=click.Choice(["heal", "stop"]),
     help="heal: report different answers, and rebuild a copy whose state differs. stop: take a"
-    " replica out of service at any different answer.  [default: heal]",
+    " replica out of service at any different answer.",
 )
 @setting_option(
     "--forwarded-headers/--no-forwarded-headers",
     default=None,
-    help="Add the client's address to X-Forwarded-For and Forwarded.  [default: forwarded-headers]",
+    help="Add the client's address to X-Forwarded-For and Forwarded.",
 )
 @setting_option(
     "--check-late-writes/--no-check-late-writes",
@@ -167,15 +156,9 @@ EPILOG = examples(
     help="Pause after some writes, and report files that change after the answer."
     "  [default: only with --dev]",
 )
-@setting_option(
-    "--name", metavar="NAME", help="Name of this replica, one of `members`.  [default: node-1]"
-)
-@setting_option("--cluster-id", metavar="ID", help="Id of the cluster.  [default: replicate]")
-@setting_option(
-    "--grpc-address",
-    metavar="HOST:PORT",
-    help="Listen here for `rendezvous cluster`.  [default: 127.0.0.1:7600]",
-)
+@setting_option("--name", metavar="NAME", help="Name of this replica, one of `members`.")
+@setting_option("--cluster-id", metavar="ID", help="Id of the cluster.")
+@setting_option("--grpc-address", metavar="HOST:PORT", help="Listen here for `rendezvous cluster`.")
 @click.option(
     "--skip",
     type=click.IntRange(1, 2**63 - 1),
@@ -261,22 +244,19 @@ def _skip(session: Session, settings: ReplicaConfig, index: int) -> None:
 def _dev_replicas(
     settings: ReplicaConfig, command: tuple[str, ...], *, count: int, base_port: int
 ) -> DevReplicas:
-    from rendezvous_raft.interceptor.dev import DevReplicas  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.interceptor.dev import DevReplicas, shared_settings  # noqa: PLC0415 - slow
 
-    given = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True)
-    if chosen := [name for name in _CHOSEN_BY_DEV if name in given]:
-        raise click.UsageError(f"--dev chooses {', '.join(chosen)} itself")
-    if settings.app_template:
-        given["app_template"] = str(settings.app_template.absolute())
-    given.setdefault("check_late_writes", True)
+    try:
+        shared = shared_settings(settings)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
     return DevReplicas(
-        command, directory=settings.directory, count=count, base_port=base_port, settings=given
+        command, directory=settings.directory, count=count, base_port=base_port, settings=shared
     )
 
 
 async def _serve(session: Session, replicas: DevReplicas, *, as_json: bool) -> None:
     """Runs the replicas until a signal arrives."""
-    from rendezvous_raft.cli.dev import stop_event  # noqa: PLC0415 - loads slowly
     from rendezvous_raft.devcluster.node_process import NodeFailed  # noqa: PLC0415
     from rendezvous_raft.interceptor.application import CANNOT_START  # noqa: PLC0415
     from rendezvous_raft.interceptor.dev import Unusable  # noqa: PLC0415
@@ -347,9 +327,6 @@ async def _watch(
     session: Session, replicas: DevReplicas, started: asyncio.Event, verdict: Verdict
 ) -> None:
     """Says when a replica leaves the service or returns, and when answers differ."""
-    from rendezvous_raft.devcluster.node_process import fetch_readiness  # noqa: PLC0415
-    from rendezvous_raft.interceptor.dev import failed_checks  # noqa: PLC0415
-
     with suppress(TimeoutError):
         await asyncio.wait_for(started.wait(), QUIET_START_S)
     said = {one.url: "serves" for one in replicas.replicas}
@@ -358,13 +335,8 @@ async def _watch(
         for line in await verdict.collect():
             _say(session, line)
         for one in replicas.replicas:
-            is_ready, page = await fetch_readiness(one.http_address)
-            text = "serves" if is_ready else f"is out of service: {failed_checks(page)}"
-            if is_ready and (source := verdict.states.get(one.url, {}).get("forwards_to")):
-                text = f"differs, and forwards its clients to {source}"
-            if not (one.process.running or "[+]" in page):
-                again = ("rendezvous", "replicate", "-c", str(one.config_file), "--")
-                text = f"has exited. To restart it: {shlex.join((*again, *replicas.command))}"
+            source = verdict.states.get(one.url, {}).get("forwards_to")
+            text = await replicas.condition_of(one, forwards_to=source)
             if said[one.url] != text:
                 said[one.url] = text
                 _say(session, f"{one.process.name} {text}")
