@@ -108,7 +108,7 @@ class Posts:
         for number in range(count):
             registration = self.registration()
             self.machine.apply(registration)
-            for close in self.closes(registration) if is_settled else ():
+            for close in self.closes(registration) if is_settled else []:
                 self.machine.apply(close)
             if not number % 10_000:
                 await asyncio.sleep(0)  # lets a signal stop the benchmark
@@ -119,8 +119,10 @@ class Posts:
         closes = [one for new in registrations for one in self.closes(new) if with_closes]
         state, scope = self.machine.state, Scope(region=self._regions[0])
         began_s = time.thread_time()
-        for command in (*registrations, *closes):
-            self.machine.apply(command)
+        for registration in registrations:
+            self.machine.apply(registration)
+        for close in closes:
+            self.machine.apply(close)
         for registration in registrations if with_closes else ():
             queries.status(state, state.requests[registration.request_id], scope)
         return (time.thread_time() - began_s) * 1e6 / POSTS_PER_ROUND
