@@ -37,7 +37,7 @@ probe = { kind = "redis", endpoints = ["redis://us"] }
 
 @pytest.fixture(autouse=True)
 def desk(tmp_path, monkeypatch):
-    """Packing the package takes long, and tests/deploy/test_guide.py installs the real one."""
+    """Packing the package takes long, and tests/suites/deploy installs the real one."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(creation, "installed_wheel", lambda: ("stand-in.whl", b""))
     Path("rendezvous-monitor.toml").write_text(WATCHES, encoding="utf-8")

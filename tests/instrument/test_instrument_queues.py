@@ -17,8 +17,8 @@ from pathlib import Path
 
 import confluent_kafka
 import pytest
-from plugins.redis_markers import marked
 from redis import Redis
+from support.redis_markers import marked
 
 from rendezvous_raft.lab.stores.redis import RedisStore
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
-from plugins.redis_markers import marked
+from support.redis_markers import marked
 
 from rendezvous_raft import (
     DeadlineExceeded,

@@ -16,7 +16,7 @@ import redis
 import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from plugins.redis_markers import marked
+from support.redis_markers import marked
 
 from rendezvous_raft import (
     DeadlineExceeded,

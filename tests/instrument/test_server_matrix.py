@@ -25,7 +25,7 @@ from pathlib import Path
 import celery
 import pytest
 import redis
-from plugins.matrix import CELLS
+from support.matrix import CELLS
 
 from rendezvous_raft.lab.stores.redis import RedisServer
 

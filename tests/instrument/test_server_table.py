@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from plugins.matrix import table
+from support.matrix import table
 
 
 def test_the_manual_has_the_table_of_the_matrix():

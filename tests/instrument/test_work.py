@@ -1,4 +1,4 @@
-"""Pages that wait for a worker. `tests/examples` has the same with real Celery and a cluster."""
+"""Pages that wait for a worker. `tests/suites/examples` has them with Celery and a cluster."""
 
 from __future__ import annotations
 

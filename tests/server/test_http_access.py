@@ -61,7 +61,7 @@ SHOW_REQUESTS = {"/requests/{request_id}", "/console/overview", "/console/reques
 
 
 def routes() -> list[tuple[str, str]]:
-    """Returns the pages. tests/access/test_every_rpc.py has the routes of the API."""
+    """Returns the pages. tests/server/access/test_every_rpc.py has the routes of the API."""
     router = object.__new__(HttpServer).application().router
     found = [(route.method, route.resource.canonical) for route in router.routes()]
     return [one for one in found if not one[1].startswith("/v1/")]

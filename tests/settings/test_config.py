@@ -371,7 +371,7 @@ def test_settings_do_not_change() -> None:
 
 
 def test_the_reference_names_every_setting_and_its_limits() -> None:
-    text = (Path(__file__).parents[1] / "docs" / "configuration.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text(encoding="utf-8")
     named = {name for row in text.splitlines() for name in re.findall(r"`(\w+)`", row[:200])}
     assert NodeConfig.model_fields.keys() | MemberSettings.model_fields.keys() <= named
     assert TimerSettings.model_fields.keys() <= named

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def package(tmp_path, monkeypatch):
     """Installs the example of the guide, with some wrong entry points."""
-    guide = (Path(__file__).parents[1] / "docs/datastores/others.md").read_text("utf-8")
+    guide = (Path(__file__).parents[2] / "docs/datastores/others.md").read_text("utf-8")
     (tmp_path / "folder_probe.py").write_text(re.search(r"(?s)```python\n(.*?)```", guide)[1])
     info = tmp_path / "folder-1.dist-info"
     info.mkdir()

@@ -14,13 +14,13 @@ import pytest_asyncio
 from contract import FeedContract, MarkerContract, find, run_store, wait_until_found
 from instrumented_sql import InstrumentationContract, Post
 from original import LAYOUTS, close_as_original
-from plugins.oracle_mysql import OracleMysqlStore
 from sql_servers import SqlProbeContract, empty
 from sqlalchemy import Engine, bindparam, update
 from sqlalchemy import insert as sqlalchemy_insert
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
+from support.oracle_mysql import OracleMysqlStore
 from transactions import (
     Driver,
     TransactionContract,

@@ -1,1 +1,1 @@
-"""The plugins that `tests/conftest.py` adds to pytest."""
+"""What several directories of tests share, and the plugins that `tests/conftest.py` loads."""

@@ -12,7 +12,7 @@ import pytest
 
 from rendezvous_raft.system import installation
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 INSTALLED = "rendezvous-raft[cli,tls]==1.2"
 
 

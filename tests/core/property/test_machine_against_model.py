@@ -27,7 +27,7 @@ from history_strategies import (
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
-from line_machine import LineMachine, run
+from support.line_machine import LineMachine, run
 
 from chaos.semantics.lines import command_of, line_of, write_scope
 from chaos.semantics.reference import model_scope

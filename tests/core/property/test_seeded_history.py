@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import seeded_history
-from line_machine import fail
 from seeded_history import fingerprint, history_of
+from support.line_machine import fail
 from test_machine_against_model import MachineAgainstModel
 
 from chaos.semantics.lines import line_of
@@ -59,6 +59,7 @@ def test_a_long_history_agrees_with_the_model(seed: int) -> None:
         if number % 100 == 0:
             assert check_basic(machine.state) == [], f"command {number} of seed {seed}"
     # A test that passes by doing nothing is a fault: every answer must have been given.
-    of_shards = {Reason.WRONG_SHARD, Reason.SHARDS_CHANGED, Reason.SHARDS_REFUSED}  # tests/shards
+    # tests/suites/shards has these.
+    of_shards = {Reason.WRONG_SHARD, Reason.SHARDS_CHANGED, Reason.SHARDS_REFUSED}
     wanted = {*CloseOutcome, *Reason} - {Reason.LIMIT} - of_shards
     assert {answer for answer in wanted if said[answer] == 0} == set(), f"seed {seed}"

@@ -23,8 +23,8 @@ import psycopg2
 import pymysql
 import pytest
 import sqlalchemy
-from plugins.oracle_mysql import OracleMysqlStore
 from sqlalchemy.ext.asyncio import create_async_engine
+from support.oracle_mysql import OracleMysqlStore
 
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress

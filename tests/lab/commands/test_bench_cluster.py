@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import Invoke
+from support.command_line import Invoke
 
 from rendezvous_raft.admin.load import Tally
 from rendezvous_raft.admin.scaling.ceilings import Ceilings

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from fake_cluster import Invoke
+from support.command_line import Invoke
 
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.lab.channels import CHANNELS

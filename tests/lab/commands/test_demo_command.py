@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from fake_cluster import Invoke
+from support.command_line import Invoke
 
 from rendezvous_raft.cli.session import ExitCode
 from rendezvous_raft.lab.commands import demo as demo_command

@@ -286,7 +286,7 @@ async def test_an_old_copy_of_a_directory_gives_up_its_vote_and_comes_back(
 async def test_a_directory_of_an_older_version_gets_an_identity(tmp_path: Path) -> None:
     """Its state stays, and the identity is the same after a restart."""
     data = tmp_path / "old"
-    shutil.copytree(Path(__file__).parent.parent / "golden" / "storage-v1", data)
+    shutil.copytree(Path(__file__).parents[2] / "golden" / "storage-v1", data)
 
     def engine() -> RaftReplicator:
         return RaftReplicator(

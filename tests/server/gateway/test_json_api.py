@@ -1,4 +1,4 @@
-"""JSON over HTTP on nodes and gateways. tests/access/test_every_rpc.py has the roles."""
+"""JSON over HTTP on nodes and gateways. tests/server/access/test_every_rpc.py has the roles."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rendezvous_raft.server.api.json_api import METHODS
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.settings.node import NodeConfig
 
-GUIDE = Path(__file__).parents[2] / "docs" / "http.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "http.md"
 BRANCH = {"branchId": "b", "service": "posts", "regions": ["eu"]}
 
 

@@ -22,7 +22,7 @@ import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import Retry
 
-_DOCKERFILE = (Path(__file__).resolve().parents[2] / "Dockerfile").read_text(encoding="utf-8")
+_DOCKERFILE = (Path(__file__).resolve().parents[3] / "Dockerfile").read_text(encoding="utf-8")
 IMAGE_ENTRYPOINT, IMAGE_COMMAND = (
     json.loads(re.findall(rf"^{word} (.*)$", _DOCKERFILE, re.MULTILINE)[0])
     for word in ("ENTRYPOINT", "CMD")

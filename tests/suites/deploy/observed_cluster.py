@@ -29,7 +29,7 @@ from rendezvous_raft.devcluster.cluster import (
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.types import Consistency
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 REGIONS = {"eu": "eu-central-1", "us": "us-east-1", "ap": "ap-southeast-1"}
 SERVICE = "posts"
 SCRAPE_INTERVAL_S = 0.5

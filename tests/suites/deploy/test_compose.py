@@ -17,7 +17,7 @@ from containers import IMAGE_COMMAND, IMAGE_ENTRYPOINT, Container, Machine
 pytestmark = pytest.mark.slow
 
 
-DOCKER = Path(__file__).resolve().parents[2] / "deploy" / "docker"
+DOCKER = Path(__file__).resolve().parents[3] / "deploy" / "docker"
 SERVICES: dict[str, dict[str, Any]] = yaml.safe_load(
     (DOCKER / "compose.yaml").read_text(encoding="utf-8")
 )["services"]

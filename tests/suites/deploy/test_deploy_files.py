@@ -10,7 +10,7 @@ from pathlib import Path
 from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 
-DEPLOY = Path(__file__).resolve().parent.parent.parent / "deploy"
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 
 
 def test_settings_in_the_deploy_guide_are_accepted(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from deploy.aws.network import firewall_rules
 
 pytestmark = pytest.mark.slow
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "deploy/aws/cluster.toml"
+EXAMPLE = Path(__file__).resolve().parents[3] / "deploy/aws/cluster.toml"
 REGIONS = ("eu-central-1", "us-east-1", "ap-southeast-1")
 CRASHES = int(os.environ.get("EC2_CRASHES", "10"))
 """How many crashes to try, spread evenly over all calls. 450 try each call twice."""

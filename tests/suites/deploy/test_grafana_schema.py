@@ -31,7 +31,7 @@ with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
 
 pytestmark = pytest.mark.slow
 
-DASHBOARDS = Path(__file__).resolve().parents[2] / "deploy/grafana/dashboards"
+DASHBOARDS = Path(__file__).resolve().parents[3] / "deploy/grafana/dashboards"
 PLUGINS = {"stat": stat, "state-timeline": statetimeline, "table": table, "timeseries": timeseries}
 
 

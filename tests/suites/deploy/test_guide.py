@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 
-GUIDE = (Path(__file__).resolve().parents[2] / "deploy/README.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).resolve().parents[3] / "deploy/README.md").read_text(encoding="utf-8")
 STEPS = ("Create a cluster", "Install the machines", "Check the cluster", "Connect an application")
 MEMBERS = ("10.0.1.10", "10.0.2.10", "10.0.3.10")
 SSH = f"""#!{sys.executable}

@@ -30,7 +30,7 @@ from rendezvous_raft.monitor.settings import load_monitor_config
 from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.tls.authority import Authority
 
-HELM = Path(__file__).resolve().parents[2] / "deploy" / "helm"
+HELM = Path(__file__).resolve().parents[3] / "deploy" / "helm"
 GUIDE = (HELM / "README.md").read_text(encoding="utf-8")
 REGIONS = ("eu", "us", "ap")
 SECONDS = 90.0

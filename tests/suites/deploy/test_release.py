@@ -20,7 +20,7 @@ from scripts.release import NotReady, build_packages, check_checkout, write_bill
 pytestmark = pytest.mark.slow
 
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 needs_tools = pytest.mark.skipif(
     not all(map(find_spec, ("build", "hatchling", "twine", "cyclonedx_py"))),
     reason="the dependency group `release` is not installed",

@@ -18,7 +18,7 @@ from rendezvous_raft.cli.app import app
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 MANIFEST = (ROOT / "deploy/kubernetes/replicate.yaml").read_text(encoding="utf-8")
 OBJECTS = {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(MANIFEST)}
 

@@ -32,7 +32,7 @@ from rendezvous_raft.types import Role, Standing
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-GUIDE = (Path(__file__).resolve().parents[2] / "deploy/README.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).resolve().parents[3] / "deploy/README.md").read_text(encoding="utf-8")
 NAMES = ("eu-1", "us-1", "ap-1")
 COMMAND_TIMEOUT_S = 30.0
 SHELL = f"""

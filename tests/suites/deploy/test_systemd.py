@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.observability.systemd import SystemdNotifier
 
-UNITS = Path(__file__).resolve().parents[2] / "deploy" / "systemd"
+UNITS = Path(__file__).resolve().parents[3] / "deploy" / "systemd"
 SECONDS = 90.0
 
 

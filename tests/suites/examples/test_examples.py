@@ -29,7 +29,7 @@ from rendezvous_raft.tls.authority import Authority, CertificateSpec
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("examples")]
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 GUIDE = EXAMPLES.parent / "docs" / "sdk.md"
 PROGRAMS = re.findall(r"```python\n(.*?)```", GUIDE.read_text(encoding="utf-8"), re.DOTALL)
 

@@ -29,7 +29,7 @@ from rendezvous_raft.testing import TestServer
 pytestmark = pytest.mark.slow
 
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 CONTEXT = RendezvousContext("r1", "", 7)
 INVOCATION = SimpleNamespace(get_remaining_time_in_millis=lambda: 10_000)
 

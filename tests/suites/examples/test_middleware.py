@@ -29,7 +29,7 @@ from rendezvous_raft.protocol import horizon
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("middleware")]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 GO = ROOT / "build" / "go" / "usr"
 SECRET = "only for these tests"  # noqa: S105
 RULES = """

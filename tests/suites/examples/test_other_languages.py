@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.xdist_group("other languages"),
 ]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 EXAMPLES, BUILD = ROOT / "examples", ROOT / "build"
 GO = BUILD / "go" / "usr"
 JARS = Path("/usr/share/java")

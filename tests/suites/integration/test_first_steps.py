@@ -20,7 +20,7 @@ from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "first_steps.py"
 LATE = ("--replication-delay-ms", "3000")
 """So late that a reader who does not wait comes too early, even on a busy machine."""

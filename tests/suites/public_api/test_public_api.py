@@ -15,7 +15,7 @@ import rendezvous_raft
 from rendezvous_raft import errors, types
 from rendezvous_raft.client import results
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[3]
 
 PUBLIC = [
     "AlreadyExists",
@@ -205,7 +205,14 @@ def test_the_public_api_is_typed(pytestconfig: pytest.Config) -> None:
     assert pytestconfig.cache is not None
     cache = pytestconfig.cache.mkdir("mypy")
     run = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", f"--cache-dir={cache}", "tests/typing"],
+        [
+            sys.executable,
+            "-m",
+            "mypy",
+            "--strict",
+            f"--cache-dir={cache}",
+            "tests/suites/public_api/typing",
+        ],
         capture_output=True,
         text=True,
         cwd=ROOT,

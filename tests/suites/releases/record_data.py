@@ -11,7 +11,7 @@ from pathlib import Path
 import stored_markers
 import stored_replica
 import stored_shards
-from plugins.released import Version
+from support.released import Version
 from versions import HERE, Node, application, pack, until
 
 from rendezvous_raft import Client

@@ -15,9 +15,9 @@ from urllib.parse import urlsplit
 import psycopg
 import pymysql
 from bson import json_util
-from plugins.released import PATIENCE_S
 from pymongo import MongoClient
 from redis import Redis
+from support.released import PATIENCE_S
 from versions import HERE, Daemon, Node, pack
 
 from rendezvous_raft import Client, RendezvousContext, use_context

@@ -8,7 +8,7 @@ import sys
 from contextlib import contextmanager
 
 import httpx
-from plugins.released import PATIENCE_S
+from support.released import PATIENCE_S
 from versions import HERE, Node, free_address, pack, until
 
 from rendezvous_raft import Client

@@ -6,7 +6,7 @@ import json
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from plugins.released import CURRENT, PATIENCE_S
+from support.released import CURRENT, PATIENCE_S
 from versions import (
     APPLICATION,
     HERE,

@@ -6,9 +6,9 @@ import json
 
 import pytest
 import stored_shards
-from plugins.released import CURRENT, PATIENCE_S
 from stored_replica import BODIES, SNAPSHOTS, Replica
 from stored_shards import HOME
+from support.released import CURRENT, PATIENCE_S
 from versions import HERE, Node, application, leaves, releases_with, unpack, until
 
 from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context

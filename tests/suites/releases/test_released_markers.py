@@ -7,8 +7,8 @@ import json
 from urllib.parse import unquote
 
 import pytest
-from plugins.released import CURRENT
 from stored_markers import STORES, ReplicaMonitor, create_tables, is_closed, load, site
+from support.released import CURRENT
 from versions import HERE, Node, releases_with, unpack
 
 from rendezvous_raft import RendezvousContext

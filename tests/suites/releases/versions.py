@@ -10,7 +10,7 @@ import urllib.request
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from plugins.released import PATIENCE_S
+from support.released import PATIENCE_S
 
 from rendezvous_raft.devcluster.topology import free_ports
 

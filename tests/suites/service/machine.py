@@ -15,7 +15,6 @@ import hypothesis.stateful
 from checks import TALLY
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition
-from line_machine import LineMachine
 from nodes import NODES, Call
 from operations import (
     Check,
@@ -30,6 +29,7 @@ from operations import (
     Wait,
 )
 from script import Script
+from support.line_machine import LineMachine
 
 from chaos.semantics.model import Branch, Lease, Model, Scope
 

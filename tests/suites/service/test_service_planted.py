@@ -11,9 +11,9 @@ import hypothesis
 import pytest
 from checks import Violation
 from judge import Judge
-from line_machine import TITLE, lines_of, replay, run
 from machine import Service
 from planted_faults import PLANTS, Plant, branches_wake_no_wait
+from support.line_machine import TITLE, lines_of, replay, run
 
 SETTINGS = hypothesis.settings(max_examples=120, stateful_step_count=50, database=None)
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 from checks import TALLY
-from line_machine import lines_of, replay, run
 from machine import Service
+from support.line_machine import lines_of, replay, run
 
 WALKS_MAX = 20
 """Most need one to three; the rarest rule is taken in every second."""

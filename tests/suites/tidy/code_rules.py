@@ -10,7 +10,7 @@ from tidy.tree import PACKAGE, Finding, Source, Tree
 
 FUNCTION_LINES_MAX = 70
 CODE = (PACKAGE, "scripts", "chaos")
-MAY_SLEEP = ("tests/integration", "tests/e2e")
+MAY_SLEEP = ("tests/suites/integration",)
 MAY_EXIT = (f"{PACKAGE}/cli", f"{PACKAGE}/__main__.py")
 
 EMPTY_WORDS = frozenset({"util", "utils", "manager", "helper", "helpers", "misc", "common"})

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 import pytest
+
 from tidy import code_rules, core_rules, module_rules, text_rules
 from tidy.tree import Finding, Source, Tree
 
@@ -66,7 +67,7 @@ def test_repository(rule: str, repository: Tree) -> None:
 
 def test_the_repository_is_looked_at(repository: Tree) -> None:
     paths = {source.path for source in repository.sources}
-    assert {"pyproject.toml", "scripts/check", ".ci/run", "tests/test_tidy.py"} <= paths
+    assert {"pyproject.toml", "scripts/check", ".ci/run", "tests/suites/tidy/test_tidy.py"} <= paths
     assert len(list(repository.python("rendezvous_raft"))) >= 10
     assert not any("_proto/" in path or ".venv" in path for path in paths)
 
@@ -239,7 +240,7 @@ INNOCENT = [
     ("future-annotations", NODE, '"""Text."""\nfrom __future__ import annotations\nx = 1\n'),
     ("empty-names", NODE, "class DatabaseProbe: pass\n"),
     ("sleeping-tests", UNIT_TEST, "import asyncio\nawait asyncio.sleep(0)\n"),
-    ("sleeping-tests", "tests/integration/test_x.py", "import time\ntime.sleep(1)\n"),
+    ("sleeping-tests", "tests/suites/integration/test_x.py", "import time\ntime.sleep(1)\n"),
     ("swallowing", NODE, "try: f()\nexcept KeyError: pass\n"),
     ("swallowing", NODE, "try: f()\nexcept Exception as error:\n    report(error)\n"),
     ("exits", "rendezvous_raft/cli/app.py", "import sys\nsys.exit(1)\n"),

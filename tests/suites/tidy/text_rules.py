@@ -10,7 +10,7 @@ from tidy.tree import Finding, Source, Tree
 
 COLUMNS_MAX = 100
 # These files name what the rules forbid.
-SELF = ("tests/tidy", "tests/test_tidy.py")
+SELF = ("tests/suites/tidy",)
 
 UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.$}])/(root|tmp|Users)/")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = "rendezvous_raft"
 IGNORED = re.compile(
     r"(\.git|\.venv.*|build|dist|\.\w+_cache|\.hypothesis|__pycache__|rendezvous-demo.*)$"

@@ -12,7 +12,7 @@ from scripts.import_table import violations
 pytestmark = pytest.mark.slow
 
 
-PAGE = (Path(__file__).parent.parent / "ARCHITECTURE.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import hypothesis
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
-from line_machine import TITLE, LineMachine, replay, run
+from support.line_machine import TITLE, LineMachine, replay, run
 
 SETTINGS = hypothesis.settings(max_examples=100, stateful_step_count=30, database=None)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from plugins.isolation import restored
+from support.isolation import restored
 
 from rendezvous_raft.instrument.instrumentor import Patcher
 from rendezvous_raft.observability.logs import configure_logs
@@ -41,9 +41,9 @@ def test_each_test_is_in_one_part(tmp_path: Path, part: str, passed: set[str]) -
     (tmp_path / "test_mixed.py").write_text(MIXED)
     (tmp_path / "test_whole.py").write_text(WHOLE)
     lines = subprocess.check_output(
-        [sys.executable, "-m", "pytest", "-p", "plugins.parts", "-sq", "-rp", f"--part={part}"],
+        [sys.executable, "-m", "pytest", "-p", "support.parts", "-sq", "-rp", f"--part={part}"],
         cwd=tmp_path,
-        env={"PYTHONPATH": str(Path(__file__).parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env={"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         text=True,
     ).splitlines()
     assert {line.split("::test_")[1] for line in lines if line.startswith("PASSED")} == passed

@@ -15,7 +15,7 @@ import yaml
 
 from rendezvous_raft.lab.commands.demo import demo
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[3]
 TOOLS = ("bash", "cat", "cksum", "dirname", "head", "sed")
 """The programs that the scripts use before they have a Python."""
 

@@ -1,4 +1,4 @@
-"""The public API as a type checker sees it. Never run: `tests/test_public_api.py` checks it."""
+"""The public API as a type checker sees it. Never run: `../test_public_api.py` checks it."""
 
 from __future__ import annotations
 

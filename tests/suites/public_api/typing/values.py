@@ -1,4 +1,4 @@
-"""Values as a type checker sees them. Never run: `tests/test_public_api.py` checks it.
+"""Values as a type checker sees them. Never run: `../test_public_api.py` checks it.
 
 Each `ignore` stands for an assignment that has to be refused: one too many is an error.
 """
