@@ -2,7 +2,7 @@
 """Fails if a change breaks a program that was written against a release.
 
 Compares the Python API, protos, commands, flags, settings, routes and metrics with the baselines in
-tests/releases. Additions pass. It needs no git history. See tests/releases/README.md.
+tests/suites/releases. Additions pass. It needs no git history. See the README.md there.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-BASELINES = ROOT / "tests" / "releases"
+BASELINES = ROOT / "tests" / "suites" / "releases"
 RELEASES = sorted(file.parent.name for file in BASELINES.glob("*/interfaces.json"))
 BUF = Path(sysconfig.get_path("scripts")) / "buf"
 BUF_FOUND_PROBLEMS = 100
@@ -150,7 +150,7 @@ def main() -> int:
         print(*breaks, sep="\n")
         print(
             "These changes break programs of a release. Keep the old form, for example as an alias."
-            " If a change corrects a wrong result, say why in tests/releases/accepted.toml.",
+            " If a change corrects a wrong result, say why in tests/suites/releases/accepted.toml.",
             file=sys.stderr,
         )
     return 1 if breaks else 0

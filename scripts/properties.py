@@ -11,7 +11,7 @@ in a file to run them again:
   scripts/properties --replay FILE
 
 At the end it prints how often each rule was taken, and how often each property was checked and
-could have failed. tests/service/DESIGN.md explains the tests.
+could have failed. tests/suites/service/DESIGN.md explains the tests.
 
 Exit status: 0 if everything held, 1 if something failed, 2 for wrong arguments.
 """
@@ -33,9 +33,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(ROOT / name) for name in ("", "tests", "tests/service", "tests/property")]
+sys.path[:0] = [
+    str(ROOT / name) for name in ("", "tests", "tests/suites/service", "tests/core/property")
+]
 TALLY: Any = importlib.import_module("checks").TALLY
-line_machine: Any = importlib.import_module("line_machine")
+line_machine: Any = importlib.import_module("support.line_machine")
 planted_faults: Any = importlib.import_module("planted_faults")
 LineError: Any = importlib.import_module("chaos.semantics.lines").LineError
 
@@ -64,7 +66,7 @@ def arguments() -> argparse.Namespace:
         "--plant",
         choices=[plant.__name__ for plant, _ in planted_faults.PLANTS],
         metavar="FAULT",
-        help="first plant a fault of tests/service/planted_faults.py, which must then be found",
+        help="first plant a fault of tests/suites/service/planted_faults.py, which must be found",
     )
     parser.add_argument(
         "--state-machine", action="store_true", help="test the state machine without nodes"

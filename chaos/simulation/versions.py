@@ -1,7 +1,7 @@
 """Simulates an upgrade, and proposes the commands that the active version allows.
 
 An old member is a stand-in: it runs today's code, but says that it knows only version 2. It must
-never get a state of version 3. `tests/releases` upgrades the real releases.
+never get a state of version 3. `tests/suites/releases` upgrades the real releases.
 """
 
 from __future__ import annotations
