@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 import subprocess
@@ -17,6 +16,7 @@ import pytest
 import redis
 import redis.asyncio
 from support.redis_markers import marked
+from support.waiting import until
 
 from rendezvous_raft import (
     DeadlineExceeded,
@@ -301,8 +301,9 @@ async def cluster_port(tmp_path: Path) -> AsyncIterator[int]:
     await server.start()
     with redis.Redis(port=server.port) as node:
         node.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16_383)
-        while b"cluster_state:ok" not in node.execute_command("CLUSTER", "INFO"):
-            await asyncio.sleep(0.01)  # tidy: allow sleeping-tests: polls a real server
+        await until(
+            lambda: b"cluster_state:ok" in node.execute_command("CLUSTER", "INFO"), timeout_s=None
+        )
     yield server.port
     await server.stop()
 

@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 from redis import Redis
+from support.waiting import until
 
 from rendezvous_raft.lab.stores.redis import RedisServer
 
@@ -83,8 +84,9 @@ async def test_stale_reads_of_all_processes_go_ahead_and_are_summed_up(directory
         nowhere.bind(("127.0.0.1", 0))
         with Redis("127.0.0.1", servers[1].port) as replica:
             replica.replicaof("127.0.0.1", servers[0].port)
-            while replica.info("replication")["master_link_status"] != "up":
-                await asyncio.sleep(0.01)  # tidy: allow sleeping-tests: polls a real server
+            await until(
+                lambda: replica.info("replication")["master_link_status"] == "up", timeout_s=None
+            )
             replica.replicaof(*nowhere.getsockname())
         command = [*RUN, sys.executable, "shop.py", *(str(one.port) for one in servers)]
         variables = {**os.environ, "RENDEZVOUS_STANDALONE": "true"}

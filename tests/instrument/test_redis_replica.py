@@ -17,6 +17,7 @@ import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from support.redis_markers import marked
+from support.waiting import until_sync
 
 from rendezvous_raft import (
     DeadlineExceeded,
@@ -50,12 +51,6 @@ SHOP = RedisRule(service="shop", regions=["eu", "us"], timeout=0.02)
 HOST = "127.0.0.1"
 
 
-def until(condition):
-    with suppress():
-        while not condition():
-            time.sleep(0.005)  # tidy: allow sleeping-tests: polls a real server
-
-
 class Servers:
     def __init__(self, ports, nowhere, runner):
         self.ports, self._nowhere, self._runner = ports, nowhere, runner
@@ -69,8 +64,11 @@ class Servers:
         self.replica.replicaof(HOST, self.ports[0])
         with suppress():
             self.primary.set("rendezvous:now", now := str(time.time_ns()).encode())
-        until(lambda: self.replica.info("replication")["master_link_status"] == "up")
-        until(lambda: self.replica.get("rendezvous:now") == now)
+            until_sync(
+                lambda: self.replica.info("replication")["master_link_status"] == "up",
+                timeout_s=None,
+            )
+            until_sync(lambda: self.replica.get("rendezvous:now") == now, timeout_s=None)
 
     def finish(self, result):
         """Awaits a result in the context of the caller."""
@@ -507,10 +505,17 @@ def test_a_refused_marker_is_written_later(servers, connect, instrument, rendezv
     assert failed_markers()["shop"] == before + 1
     assert "maxmemory" in caplog.text
     (branch,) = rendezvous_server.open_branches()
-    until(lambda: servers.finish(store.ping()) and marked(servers.primary, [branch]))
-    until(
-        lambda: servers.finish(store.ping()) and not asyncio.all_tasks(servers._runner.get_loop())
-    )
+    with suppress():
+        until_sync(
+            lambda: servers.finish(store.ping()) and marked(servers.primary, [branch]),
+            timeout_s=None,
+        )
+        until_sync(
+            lambda: (
+                servers.finish(store.ping()) and not asyncio.all_tasks(servers._runner.get_loop())
+            ),
+            timeout_s=None,
+        )
 
 
 def test_a_lost_connection_leaves_no_branch_without_a_marker(
@@ -522,7 +527,8 @@ def test_a_lost_connection_leaves_no_branch_without_a_marker(
         servers.primary.client_kill_filter(_id=store.client_id())
         assert store.incr("a") == 2
     markers = rendezvous_server.open_branches()
-    until(lambda: marked(servers.primary, markers) == len(markers))
+    with suppress():
+        until_sync(lambda: marked(servers.primary, markers) == len(markers), timeout_s=None)
 
 
 def test_lists_of_keys_have_no_markers(servers, instrument):

@@ -15,7 +15,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -26,6 +25,7 @@ import celery
 import pytest
 import redis
 from support.matrix import CELLS
+from support.waiting import until_sync
 
 from rendezvous_raft.lab.stores.redis import RedisServer
 
@@ -124,7 +124,7 @@ class Stores:
     def pause(self):
         self.resume()
         self.primary.set("now", now := uuid.uuid4().bytes)
-        until(lambda: self.replica.get("now") == now)
+        until_sync(lambda: self.replica.get("now") == now)
         self.replica.replicaof(HOST, self._nowhere)
 
     def resume(self):
@@ -133,13 +133,6 @@ class Stores:
     def replica_commands(self):
         counts = self.replica.info("commandstats")
         return sum(one["calls"] for name, one in counts.items() if name != "cmdstat_info")
-
-
-def until(condition):
-    end_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.01)  # tidy: allow sleeping-tests: polls a real server
 
 
 class Application:
@@ -161,7 +154,7 @@ class Application:
         broker, reply_to = f"redis://{HOST}:{self.stores.ports[2]}", uuid.uuid4().hex
         with celery.Celery(broker=broker, set_as_current=False) as app, app.connection() as link:
             app.send_task("serve", (action, key, reply_to), queue=self._queue, connection=link)
-        until(lambda: self.stores.notes.exists(reply_to) or self.process.poll() is not None)
+        until_sync(lambda: self.stores.notes.exists(reply_to) or self.process.poll() is not None)
         return self.stores.notes.lpop(reply_to).decode()
 
 
@@ -228,7 +221,7 @@ def answer_after_wait(application, action, is_waiting, release):
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(application.call, action, f"store-{uuid.uuid4().hex}")
         try:
-            until(lambda: answer.done() or is_waiting())
+            until_sync(lambda: answer.done() or is_waiting())
             assert application.call("ping") == "pong"
             assert not answer.done(), answer.result()
         finally:
@@ -261,7 +254,7 @@ def test_the_application_works(cell, application, stores, request, tmp_path):
         assert answer_after_wait(application, action, has_looked, stores.resume) == "placed"
     if cell.has_cluster:
         node = request.getfixturevalue("rendezvous_server")
-        until(lambda: node.open_branches("store"))
+        until_sync(lambda: node.open_branches("store"))
         node.calls.clear()
 
         def waits():

@@ -102,6 +102,7 @@ async def try_ways(queue, ports, folder, *, timeout_s=0.02, **variables):
     environment = {
         **os.environ,
         **dict(zip(("PRIMARY", "REPLICA", "BROKER"), urls, strict=True)),
+        "PYTHONPATH": str(Path(__file__).parents[1]),  # for `support`
         "NOTES": str(folder),
         "RENDEZVOUS_AUTO_RULES": str(rules),
         "RENDEZVOUS_STANDALONE": "true",

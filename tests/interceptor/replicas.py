@@ -9,18 +9,14 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from support.waiting import until
+
 from rendezvous_raft.interceptor.application import reserve_port
 from rendezvous_raft.interceptor.interceptor import build_replica
 from rendezvous_raft.interceptor.settings import ReplicaConfig
 from rendezvous_raft.settings.addresses import Address
 
 APP = (sys.executable, "-S", str(Path(__file__).with_name("plain_app.py")))
-
-
-async def until(condition):
-    async with asyncio.timeout(40):
-        while not condition():
-            await asyncio.sleep(0.01)  # tidy: allow sleeping-tests: polls other processes
 
 
 @dataclass

@@ -6,7 +6,8 @@ import asyncio
 import json
 
 import pytest
-from replicas import call, running, until
+from replicas import call, running
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.interceptor import commands, comparison, delivery, machine, relay

@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from replicas import call, running, until
+from replicas import call, running
+from support.waiting import until
 
 from rendezvous_raft.devcluster.node_process import fetch_status
 from rendezvous_raft.interceptor.dev import DevReplicas

@@ -11,7 +11,8 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
-from replicas import APP, running, until
+from replicas import APP, running
+from support.waiting import until
 
 from rendezvous_raft.interceptor import commands, delivery, machine, proxy
 from rendezvous_raft.interceptor.application import reserve_port

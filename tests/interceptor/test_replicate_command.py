@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from replicas import APP, call, until
+from replicas import APP, call
+from support.waiting import until
 
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.replicate import replicate

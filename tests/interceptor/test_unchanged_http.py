@@ -11,7 +11,8 @@ import struct
 from contextlib import closing
 
 import pytest
-from replicas import running, send, until
+from replicas import running, send
+from support.waiting import until
 
 from rendezvous_raft.interceptor import messages, proxy
 from rendezvous_raft.settings.addresses import Address

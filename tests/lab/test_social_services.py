@@ -6,9 +6,9 @@ from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
+from support.waiting import until
 
 from rendezvous_raft import use_context
-from rendezvous_raft.lab.local_cluster import until
 from rendezvous_raft.lab.social import services
 from rendezvous_raft.lab.social.services import COMPOSE, STORAGE, TIMELINE
 from rendezvous_raft.lab.social.trace import Trace
@@ -42,7 +42,7 @@ async def test_the_reader_waits_for_an_unregistered_post_but_not_for_itself(
                 exchange=SimpleNamespace(publish=publish),
             )
             request_id = await compose.compose(services.Post(post_id="p", author=1, wait_s=1))
-            await until(has_closed, "compose-post did not close its branch")
+            await until(has_closed, "the close of the branch of compose-post")
         assert await compose.unfinished(request_id) == [STORAGE, TIMELINE]
         assert (await is_granted(), await is_granted(service=STORAGE)) == (False, False)
 

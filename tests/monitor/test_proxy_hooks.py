@@ -17,6 +17,7 @@ from pkgutil import resolve_name
 
 import aiohttp
 import pytest
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft.devcluster.topology import free_ports
@@ -53,12 +54,6 @@ require("http").createServer(async (request, response) => {
 PROXIES = pytest.mark.parametrize(
     "proxy", ["nginx", pytest.param("traefik", marks=pytest.mark.long)]
 )
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not await condition():
-            await asyncio.sleep(0.02)  # tidy: allow sleeping-tests: polls a real server
 
 
 class Site:
@@ -101,7 +96,7 @@ class Site:
             found = [one.statistics() for one in self.monitor.monitors]
             return all(feed.works for one in found for feed in one.feeds)
 
-        await until(is_connected)
+        await until(is_connected, timeout_s=60)
         return f"127.0.0.1:{self.monitor.http_port}"
 
     def silent_address(self):
@@ -125,7 +120,7 @@ class Site:
             with suppress(aiohttp.ClientConnectionError):
                 return (await self.call(address, "/none"))[1] == "service"
 
-        await until(answers)
+        await until(answers, timeout_s=60)
         return address
 
     async def service(self):
@@ -224,7 +219,7 @@ async def test_the_proxy_passes_the_context_to_a_node(site, proxy):
     async def is_waiting():
         return node.node.statistics().waits_in_progress
 
-    await until(is_waiting)
+    await until(is_waiting, timeout_s=60)
     site.store.link.heal()
     assert await read == (200, "service")
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import tomllib
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
 import pytest
 from click.testing import CliRunner
+from support.waiting import until
 
 from deploy.aws.cluster import Cluster
 from rendezvous_raft.cli.app import app
@@ -25,12 +25,6 @@ async def rendezvous(*words: str) -> str:
     result = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
-
-
-async def until(is_true: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not is_true():
-            await asyncio.sleep(0.02)  # tidy: allow sleeping-tests: polls real nodes
 
 
 @pytest.mark.parametrize("source", ["file", "variable", "flag"])
@@ -83,9 +77,9 @@ async def test_the_leadership_returns_after_a_restart(tmp_path: Path) -> None:
             return server
 
         eu, us, ap = [await start(member["name"]) for member in members]
-        await until(lambda: us.node.status().leader == "eu-1")
+        await until(lambda: us.node.status().leader == "eu-1", timeout_s=60)
         await eu.close()
-        await until(lambda: us.node.status().leader not in (None, "eu-1"))
+        await until(lambda: us.node.status().leader not in (None, "eu-1"), timeout_s=60)
         shown = await rendezvous("cluster", "status", "--endpoints", us.grpc_address, "-o", "table")
         assert "preferred leader regions: eu-x, eu\n" in shown
         assert shown.count("names 'eu-x', where no member votes") == 1
@@ -93,7 +87,10 @@ async def test_the_leadership_returns_after_a_restart(tmp_path: Path) -> None:
             assert "names 'eu-x'" in (await answer.json())["preferred_leader_notes"][0]
         leader = str(us.node.status().leader)
         await rendezvous("cluster", "transfer-leader", leader, "--endpoints", us.grpc_address)
-        await until(lambda: any("an operator chose" in str(one.node.status()) for one in (us, ap)))
+        await until(
+            lambda: any("an operator chose" in str(one.node.status()) for one in (us, ap)),
+            timeout_s=60,
+        )
         await start("eu-1")
         await rendezvous("cluster", "transfer-leader", "--endpoints", us.grpc_address)
-        await until(lambda: us.node.status().leader == "eu-1")
+        await until(lambda: us.node.status().leader == "eu-1", timeout_s=60)

@@ -23,6 +23,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import SecondaryPreferred
 from pymongo.server_api import ServerApi
 from pymongo.server_type import SERVER_TYPE
+from support.waiting import until_sync
 
 from rendezvous_raft import (
     DeadlineExceeded,
@@ -132,12 +133,6 @@ async def play(items, program):
     return seen
 
 
-def until(condition):
-    with suppress():
-        while not condition():
-            time.sleep(0.01)  # tidy: allow sleeping-tests: polls a real server
-
-
 class Members:
     """The collection on both members. Use it in a thread: the event loop runs their links."""
 
@@ -161,7 +156,10 @@ class Members:
     def catch_up(self):
         tick = {"_id": time.time_ns()}
         self.run(self.primary.database.ticks.insert_one(tick))
-        until(lambda: self.run(self.secondary.database.ticks.find_one(tick)))
+        with suppress():
+            until_sync(
+                lambda: self.run(self.secondary.database.ticks.find_one(tick)), timeout_s=None
+            )
 
     @contextmanager
     def paused(self):
@@ -442,7 +440,8 @@ class InstrumentationContract:
             members.run(change(validator={}))
         assert failed_markers()["posts"] == before + 1
         (branch,) = rendezvous_server.open_branches()
-        until(lambda: branch in members.markers())
+        with suppress():
+            until_sync(lambda: branch in members.markers(), timeout_s=None)
 
     @in_thread
     def test_failed_writes(self, members, client, rendezvous_server):

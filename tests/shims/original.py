@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import grpc.aio
+from support.waiting import until
 
 from rendezvous_raft import Client
 from rendezvous_raft._proto.compat import main_pb2, words23_pb2
@@ -66,8 +67,7 @@ async def close_as_original(
                 branch_id = await asyncio.to_thread(write, client)
                 stream = subscribe(question(service=service, region=REGION))
                 bid = (await anext(aiter(stream))).bid
-                while not await asyncio.to_thread(find, bid):
-                    await asyncio.sleep(0.01)  # tidy: allow sleeping-tests: polls a real datastore
+                await until(lambda: asyncio.to_thread(find, bid), timeout_s=None)
                 await close_branch(close(bid=bid, region=REGION))
                 stream.cancel()
                 result = await asyncio.to_thread(client.wait_request, service=service, timeout=10)

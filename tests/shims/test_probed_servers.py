@@ -16,6 +16,7 @@ import pytest
 import pytest_asyncio
 import trustme
 from contract import SERVICE, find, run_store, wait_until_found
+from support.waiting import until
 
 from rendezvous_raft.lab.stores.mongodb import MongoDbStore
 from rendezvous_raft.lab.stores.redis import RedisStore
@@ -168,12 +169,8 @@ class TestPostgres(EndpointContract, TlsContract):
             " WITH (create_slot = false)"
         )
 
-        async def until(query):
-            while not await copy.run(query):
-                await copy.run("SELECT pg_sleep(0.05)")
-
         copied = "SELECT FROM pg_subscription_rel HAVING every(srsubstate = 'r')"
-        await until(copied)
+        await until(lambda: copy.run(copied), timeout_s=None)
         probe = bench.probe(url, primary=False)
         (warning,) = await probe.check()
         assert "waits do not cover posts" in warning
@@ -183,14 +180,15 @@ class TestPostgres(EndpointContract, TlsContract):
         await copy.run("ALTER SUBSCRIPTION s REFRESH PUBLICATION")
         branch_id = f"{SERVICE}-logical"
         await bench.store.write("logical", b"", branch_id)
-        await until("SELECT FROM rendezvous_branches WHERE branch_id LIKE '%logical'")
+        marker = "SELECT FROM rendezvous_branches WHERE branch_id LIKE '%logical'"
+        await until(lambda: copy.run(marker), timeout_s=None)
         result = await probe.find_many([PendingBranch(branch_id)])
         assert "has not copied posts" in str(result.failed[branch_id])
         with pytest.raises(ProbeError, match="has not copied posts"):
             await anext(probe.follow(probe.endpoints[0], SERVICE))
 
         await copy.run("ALTER TABLE posts DROP CONSTRAINT posts_check")
-        await until(copied)
+        await until(lambda: copy.run(copied), timeout_s=None)
         assert await find(probe, [branch_id]) == {branch_id}
         assert await copy.run("SELECT FROM posts WHERE id = 'logical'")
 

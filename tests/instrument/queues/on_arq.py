@@ -10,7 +10,8 @@ from contextlib import suppress
 import arq
 import ways
 from arq.connections import RedisSettings
-from ways import READ, REFUSED, is_first, read_after, until, way
+from support.waiting import until_sync
+from ways import READ, REFUSED, is_first, read_after, way
 
 USES_JSON = os.environ["RENDEZVOUS_STANDALONE"] == "false"
 
@@ -124,7 +125,7 @@ def result(_):
 @way()
 def status(_):
     job = send("write")
-    return read_after(until(lambda: run(job.status()) == "complete"))
+    return read_after(until_sync(lambda: run(job.status()) == "complete"))
 
 
 @way()

@@ -11,7 +11,8 @@ from django.conf import settings
 from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
-from ways import READ, REFUSED, read_after, until, way
+from support.waiting import until_sync
+from ways import READ, REFUSED, read_after, way
 
 if __name__ == "__main__":  # A worker finds a task by the name of its module.
     import on_django
@@ -74,7 +75,7 @@ def forward(name):
 
 
 def has_ended(result):
-    return until(lambda: result.refresh() or result.is_finished)
+    return until_sync(lambda: result.refresh() or result.is_finished)
 
 
 @way(plain=True)
@@ -147,7 +148,7 @@ def result(_):
 @way()
 def result_of_failure(_):
     result_id = write.enqueue(fails=True).id
-    return read_after(until(lambda: asyncio.run(write.aget_result(result_id)).is_finished))
+    return read_after(until_sync(lambda: asyncio.run(write.aget_result(result_id)).is_finished))
 
 
 @way(READ)
@@ -162,5 +163,5 @@ def work():
 
 
 def send():
-    assert until((ways.NOTES / "migrated").exists)
+    assert until_sync((ways.NOTES / "migrated").exists)
     ways.main()

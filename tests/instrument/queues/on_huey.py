@@ -8,7 +8,8 @@ import huey
 import ways
 from huey.exceptions import RetryTask, TaskException
 from huey.serializer import SignedSerializer
-from ways import READ, REFUSED, is_first, read_after, request, until, way
+from support.waiting import until_sync
+from ways import READ, REFUSED, is_first, read_after, request, way
 
 serializer = SignedSerializer("only for this test", compression=True)
 queue = huey.RedisHuey("shop", url=ways.BROKER, serializer=serializer)
@@ -164,7 +165,7 @@ def result(_):
 
 @way()
 def result_is_ready(_):
-    return read_after(until(write().is_ready))
+    return read_after(until_sync(write().is_ready))
 
 
 @way()

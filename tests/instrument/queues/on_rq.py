@@ -9,7 +9,8 @@ import ways
 from redis import Redis
 from rq.group import Group
 from rq.job import Dependency, Job
-from ways import READ, REFUSED, is_first, read_after, request, until, way, write
+from support.waiting import until_sync
+from ways import READ, REFUSED, is_first, read_after, request, way, write
 
 queue = rq.Queue(connection=Redis.from_url(ways.BROKER, socket_timeout=90))
 NOTE, WRITE, AGAIN = "ways.note", "ways.write", "on_rq.again"
@@ -36,7 +37,7 @@ def handle(job, *_):
 
 def failed_job(name):
     job = queue.enqueue(AGAIN, name, "raise", False)
-    assert until(lambda: job.id in queue.failed_job_registry)
+    assert until_sync(lambda: job.id in queue.failed_job_registry)
     return job
 
 
@@ -202,7 +203,7 @@ def result(_):
 @way()
 def status(_):
     job = queue.enqueue(WRITE)
-    return read_after(until(lambda: job.is_finished))
+    return read_after(until_sync(lambda: job.is_finished))
 
 
 @way(READ)

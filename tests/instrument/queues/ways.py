@@ -16,11 +16,11 @@ from __future__ import annotations
 import json
 import os
 import sys
-import time
 from contextlib import nullcontext
 from pathlib import Path
 
 from redis import Redis
+from support.waiting import WaitedInVain, until_sync
 
 from rendezvous_raft import RendezvousError
 from rendezvous_raft.context import current_session, use_session
@@ -71,13 +71,6 @@ def is_first(name):
     return not has_run
 
 
-def until(find):
-    deadline_s = time.monotonic() + 60
-    while not (found := find()) and time.monotonic() < deadline_s:
-        time.sleep(0.01)  # tidy: allow sleeping-tests: polls a real worker
-    return found
-
-
 def way(expected=WAITED, *, in_request=True, plain=False):
     """Registers a function that gets its name. It returns the outcome, or a task notes that.
 
@@ -99,5 +92,9 @@ def main():
             seen[name] = function(name)
     for name in [name for name, outcome in seen.items() if not isinstance(outcome, str)]:
         path = NOTES / name
-        seen[name] = path.read_text(encoding="utf-8") if until(path.exists) else "did not run"
+        try:
+            until_sync(path.exists, timeout_s=60)
+            seen[name] = path.read_text(encoding="utf-8")
+        except WaitedInVain:
+            seen[name] = "did not run"
     json.dump({name: [_ways[name][1], outcome] for name, outcome in seen.items()}, sys.stdout)

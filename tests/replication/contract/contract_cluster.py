@@ -1,8 +1,7 @@
-"""Engines on loopback for the contract: ports, starting, stopping, and waiting for a condition."""
+"""Engines on loopback for the contract: their ports, their start and their end."""
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -11,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from keyring import Keyring
+from support.waiting import until
 
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.node.ports import Replicator
@@ -25,18 +25,9 @@ from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY, S
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region, Role
 
-POLL_S = 0.005
 PATIENCE_S = 20.0
 CLUSTER_ID = "contract"
 CLOCK = SystemClock()
-
-
-async def until(condition: Callable[[], bool], what: str = "the condition") -> None:
-    """Polls until something holds, not for ever; for what real sockets and disks bring about."""
-    end_s = CLOCK.monotonic_s() + PATIENCE_S
-    while not condition():
-        assert CLOCK.monotonic_s() < end_s, f"{what} does not hold after {PATIENCE_S} s"
-        await asyncio.sleep(POLL_S)  # tidy: allow sleeping-tests: bounded poll of real engines
 
 
 def soon_s() -> float:

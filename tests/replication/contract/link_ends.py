@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from contract_cluster import until
 from keyring import Keyring
+from support.waiting import until
 
 from rendezvous_raft.replication.raft.links.greetings import GREETING_VERSION, Greeting
 from rendezvous_raft.replication.raft.links.messages import FrameReader, encode_frame

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Sequence
 
 import pytest
-from contract_cluster import briefly_s, failure_of, soon_s, until
+from contract_cluster import briefly_s, failure_of, soon_s
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import (

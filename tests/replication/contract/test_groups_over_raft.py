@@ -8,8 +8,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s, until
+from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s
 from replicator_contract import IDS
+from support.waiting import until
 
 from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,

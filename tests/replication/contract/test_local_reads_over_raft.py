@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s, until
+from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s
 from replicator_contract import IDS
+from support.waiting import until
 
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches, Scope
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness, WaitQuery

@@ -7,8 +7,9 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
 import pytest
-from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s, until
+from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s
 from replicator_contract import IDS, branch
+from support.waiting import until
 
 from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,

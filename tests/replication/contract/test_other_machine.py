@@ -11,7 +11,8 @@ import aiohttp
 import grpc
 import msgpack
 import pytest
-from contract_cluster import CLOCK, reserved_ports, soon_s, until
+from contract_cluster import CLOCK, reserved_ports, soon_s
+from support.waiting import until
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub

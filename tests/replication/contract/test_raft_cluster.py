@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from contract_cluster import CLOCK, RaftCluster, digest, failure_of, raft_cluster, soon_s, until
+from contract_cluster import CLOCK, RaftCluster, digest, failure_of, raft_cluster, soon_s
 from replicator_contract import IDS, UNKNOWN_ENTRY, branch, request
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Barrier

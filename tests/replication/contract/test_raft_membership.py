@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from contract_cluster import CLOCK, RaftCluster, failure_of, raft_cluster, soon_s, until
+from contract_cluster import CLOCK, RaftCluster, failure_of, raft_cluster, soon_s
 from replicator_contract import branch
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from contract_cluster import raft_cluster, until
+from contract_cluster import raft_cluster
 from replicator_contract import request
+from support.waiting import until
 
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.replication.entries import encode_entry

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from contract_cluster import raft_cluster, soon_s, until
+from contract_cluster import raft_cluster, soon_s
 from replicator_contract import branch
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot

@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from contract_cluster import raft_cluster, until
+from contract_cluster import raft_cluster
+from support.waiting import until
 
 from rendezvous_raft.protocol.limits import NodeLimits
 

@@ -10,17 +10,11 @@ from typing import Any
 
 import msgpack
 import pytest
-from contract_cluster import (
-    CLUSTER_ID,
-    RaftCluster,
-    failure_of,
-    raft_cluster,
-    soon_s,
-    until,
-)
+from contract_cluster import CLUSTER_ID, RaftCluster, failure_of, raft_cluster, soon_s
 from keyring import dialer
 from link_ends import Stranger
 from replicator_contract import branch
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import EndWait, Pulse

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 from both_loops import on_both_loops
-from contract_cluster import reserved_ports, until
+from contract_cluster import reserved_ports
 from keyring import Keyring
 from link_ends import Member, linked
+from support.waiting import until
 
 from rendezvous_raft.replication.raft.links import tcp
 from rendezvous_raft.types import NodeName

@@ -7,8 +7,9 @@ import pickle
 from collections.abc import AsyncIterator, Callable
 
 import pytest
-from contract_cluster import reserved_ports, until
+from contract_cluster import reserved_ports
 from link_ends import HELLO, READ, Member, Stranger, opened
+from support.waiting import until
 
 from rendezvous_raft.replication.raft.links import connections, tcp
 from rendezvous_raft.replication.raft.links.greetings import GREETING_VERSION

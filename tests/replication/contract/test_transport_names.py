@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 from both_loops import on_both_loops
-from contract_cluster import reserved_ports, until
+from contract_cluster import reserved_ports
 from link_ends import Member, opened
+from support.waiting import until
 
 from rendezvous_raft.system import host_names
 from rendezvous_raft.types import NodeName

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 from both_loops import on_both_loops
-from contract_cluster import reserved_ports, until
+from contract_cluster import reserved_ports
 from keyring import Keyring
 from link_ends import HELLO, READ, Member, Stranger, opened
+from support.waiting import until
 
 from rendezvous_raft.replication.raft.links import tcp
 from rendezvous_raft.replication.raft.log.metadata import Birth

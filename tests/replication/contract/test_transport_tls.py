@@ -15,9 +15,10 @@ import pytest
 import trustme
 import uvloop
 from both_loops import on_both_loops
-from contract_cluster import reserved_ports, until
+from contract_cluster import reserved_ports
 from keyring import Keyring, Reports, dialer, replace
 from link_ends import HELLO, READ, Member, Stranger, linked, opened
+from support.waiting import until
 
 from rendezvous_raft.replication.raft.links import connections
 from rendezvous_raft.replication.raft.links.messages import GREETING_BYTES_MAX, encode_frame

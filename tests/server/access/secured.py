@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import ssl
 from contextlib import AsyncExitStack
@@ -12,6 +11,7 @@ import aiohttp
 import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
@@ -38,12 +38,6 @@ SPECS = [
         ]
     ),
 ]
-
-
-async def until(condition, timeout_s=30):
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)  # tidy: allow sleeping-tests: polls a real node
 
 
 class Secured:

@@ -7,8 +7,8 @@ import threading
 
 import grpc
 import pytest
-from secured import until
 from structlog.testing import capture_logs
+from support.waiting import until
 from test_close_rights import parked
 
 from rendezvous_raft import InvalidArgument, PermissionDenied

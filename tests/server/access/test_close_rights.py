@@ -6,7 +6,7 @@ import asyncio
 
 import grpc
 import pytest
-from secured import until
+from support.waiting import until
 
 from rendezvous_raft import BranchNotFound, CloseSpec, PermissionDenied, Status
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb

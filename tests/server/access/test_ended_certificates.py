@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from secured import until
+from support.waiting import until
 from test_close_rights import Lag, parked
 
 from rendezvous_raft import RendezvousError, Unauthenticated

@@ -12,8 +12,9 @@ from datetime import timedelta
 
 import aiohttp
 import pytest
-from secured import DAY, until
+from secured import DAY
 from structlog.testing import capture_logs
+from support.waiting import until
 from test_gateway_roles import start_gateway
 
 from rendezvous_raft.monitor.runner import MonitorProcess

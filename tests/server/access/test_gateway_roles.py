@@ -8,7 +8,7 @@ from functools import partial
 
 import grpc
 import pytest
-from secured import until
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient, PermissionDenied, Unauthenticated
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin

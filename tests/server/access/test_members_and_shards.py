@@ -9,8 +9,9 @@ from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
-from secured import DAY, until
+from secured import DAY
 from structlog.testing import capture_logs
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient, InvalidArgument, PermissionDenied
 from rendezvous_raft.cli.app import app
@@ -73,7 +74,9 @@ class Nodes:
         return server
 
     async def ready(self, *names):
-        await until(lambda: all(self.servers[name].checks.ready().ok for name in names), 60)
+        await until(
+            lambda: all(self.servers[name].checks.ready().ok for name in names), timeout_s=60
+        )
 
     def seen(self, name, *, by):
         members = self.servers[by].node.status().members

@@ -13,7 +13,8 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
-from secured import DAY, until
+from secured import DAY
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient, PermissionDenied
 from rendezvous_raft.admin.diagnosis import Diagnosis, announced_names

@@ -8,7 +8,7 @@ import ssl
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from secured import until
+from support.waiting import until
 from test_gateway_roles import start_gateway
 
 from rendezvous_raft.server.access import control

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from secured import DAY, until
+from secured import DAY
+from support.waiting import until
 from test_close_rights import BOTH, Lag, is_untouched, parked
 from test_gateway_roles import sdk, start_gateway
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 import re
 
 import aiohttp
 import grpc
 import pytest
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -22,12 +21,6 @@ from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.settings.node import NodeConfig
 
 ANY_PORTS = {"grpc_address": "127.0.0.1:0", "http_address": "127.0.0.1:0"}
-
-
-async def until(condition, timeout_s=30):
-    async with asyncio.timeout(timeout_s):
-        while not (await met if inspect.isawaitable(met := condition()) else met):
-            await asyncio.sleep(0.005)  # tidy: allow sleeping-tests: polls a real node
 
 
 async def failure_of(call):

@@ -6,8 +6,9 @@ import asyncio
 import json
 
 from click.testing import CliRunner
-from routing_world import id_in, until
+from routing_world import id_in
 from structlog.testing import capture_logs
+from support.waiting import until
 
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.options import revision_text

@@ -13,7 +13,8 @@ import grpc
 import pytest
 from click.testing import CliRunner
 from google.protobuf.duration_pb2 import Duration
-from routing_world import failure_of, id_in, metric, page, registration, until, waits_at
+from routing_world import failure_of, id_in, metric, page, registration, waits_at
+from support.waiting import until
 
 from rendezvous_raft import InvalidArgument, SubscriptionEventKind
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb

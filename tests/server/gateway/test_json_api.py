@@ -12,7 +12,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp.test_utils import make_mocked_request
-from routing_world import id_in, metric, page, until, waits_at
+from routing_world import id_in, metric, page, waits_at
+from support.waiting import until
 
 from rendezvous_raft.errors import PermissionDenied
 from rendezvous_raft.server.api.http_port import CONNECTIONS_MAX

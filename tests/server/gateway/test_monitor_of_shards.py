@@ -6,8 +6,9 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from routing_world import id_in, metric, until
+from routing_world import id_in, metric
 from structlog.testing import capture_logs
+from support.waiting import until
 
 from rendezvous_raft.monitor.custom import FunctionProbe
 from rendezvous_raft.monitor.monitor import Monitor

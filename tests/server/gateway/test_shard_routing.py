@@ -8,7 +8,8 @@ from contextlib import aclosing
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from routing_world import failure_of, id_in, metric, registration, until, waits_at
+from routing_world import failure_of, id_in, metric, registration, waits_at
+from support.waiting import until
 
 from rendezvous_raft import (
     AsyncClient,

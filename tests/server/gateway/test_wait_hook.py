@@ -6,7 +6,8 @@ import asyncio
 
 import aiohttp
 import pytest
-from routing_world import id_in, metric, until, waits_at
+from routing_world import id_in, metric, waits_at
+from support.waiting import until
 from yarl import URL
 
 from rendezvous_raft.client._ids import IdFactory

@@ -9,7 +9,6 @@ import re
 import shlex
 import subprocess
 import sys
-import time
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import timedelta
@@ -18,6 +17,7 @@ from urllib.parse import urlsplit
 
 import httpx
 import pytest
+from support.waiting import until_sync
 
 from rendezvous_raft import Client
 from rendezvous_raft.devcluster.topology import free_ports
@@ -109,12 +109,12 @@ def line_with(text: str, lines: Iterator[str]) -> str:
 
 def until_announced(service: str, regions: Sequence[str]) -> None:
     """Waits for monitors that are starting. A writer that comes before them prints a warning."""
-    deadline = time.monotonic() + 60
     for node in ("EU_NODE", "US_NODE"):
         with Client(os.environ[node]) as client:
-            while not set(regions) <= set(client.list_services().get(service, ())):
-                assert time.monotonic() < deadline, f"no monitor has announced {service}"
-                time.sleep(0.05)  # tidy: allow sleeping-tests: polls another process
+            until_sync(
+                lambda client=client: set(regions) <= set(client.list_services().get(service, ())),
+                f"the monitors of {service}",
+            )
 
 
 @contextmanager

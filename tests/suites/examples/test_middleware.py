@@ -22,6 +22,7 @@ from uuid import uuid4
 import httpx
 import psycopg
 import pytest
+from support.waiting import until_sync
 
 from rendezvous_raft.context import CONTEXT_HEADER, LOST, RendezvousContext
 from rendezvous_raft.lab.stores.sql import PostgresStore
@@ -65,15 +66,14 @@ class Database:
     def catch_up(self):
         (position,) = self.primary.execute("SELECT pg_current_wal_lsn()").fetchone()
         self.replica.execute("SELECT pg_wal_replay_resume()")
-        until(self.replica, "SELECT pg_last_wal_replay_lsn() >= %s", position)
+        await_query(self.replica, "SELECT pg_last_wal_replay_lsn() >= %s", position)
         self.replica.execute("SELECT pg_wal_replay_pause()")
-        until(self.replica, "SELECT pg_get_wal_replay_pause_state() = 'paused'")
+        await_query(self.replica, "SELECT pg_get_wal_replay_pause_state() = 'paused'")
 
 
-def until(connection, condition, *values):
-    deadline_s = time.monotonic() + 60
-    while not connection.execute(condition, values or None).fetchone()[0]:
-        assert time.monotonic() < deadline_s, condition
+def await_query(connection, query, *values):
+    """Repeats a query until its only value is true."""
+    until_sync(lambda: connection.execute(query, values or None).fetchone()[0], query)
 
 
 class Service:
@@ -306,7 +306,7 @@ def test_a_read_waits_for_a_replica_that_catches_up(python, start, database, ite
         patient.counting(),
     ):
         reading = pool.submit(patient.get, item, written)
-        until(database.replica, has_looked)
+        await_query(database.replica, has_looked)
         assert not reading.done()
         database.catch_up()
         assert reading.result().status_code == 200
@@ -335,7 +335,7 @@ def test_the_service_survives_a_connection_that_ends_during_a_write(other, datab
     with ThreadPoolExecutor() as pool, database.primary.transaction():
         database.primary.execute("INSERT INTO items VALUES (%s)", [item.removeprefix("/items/")])
         writing = pool.submit(other.post, item)
-        until(database.primary, end_waiter)
+        await_query(database.primary, end_waiter)
         assert writing.result().status_code == 500
     assert other.post(f"{item}-2").status_code == 201
 
@@ -408,7 +408,7 @@ def test_a_writer_replaces_old_markers_by_a_horizon(start, python, database, ite
     left = "SELECT count(*) = %s FROM rendezvous_branches WHERE branch_id = ANY(%s)"
     with start() as writer:
         writer.post(f"{item}-2")
-        until(database.primary, left, 0, [*old, older_horizon])
+        await_query(database.primary, left, 0, [*old, older_horizon])
         assert database.primary.execute(left, [2, [young, item]]).fetchone() == (True,)
         database.catch_up()
         with writer.counting():

@@ -13,11 +13,12 @@ from pathlib import Path
 
 import pytest
 import redis.asyncio
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient, Client, DeadlineExceeded, Unauthenticated, Unavailable
 from rendezvous_raft.client import _connections
 from rendezvous_raft.devcluster.cluster import MONITOR, ClusterSettings, DevCluster, StoreSettings
-from rendezvous_raft.lab.local_cluster import metrics_of, total, until
+from rendezvous_raft.lab.local_cluster import metrics_of, total
 from rendezvous_raft.tls import client_files
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole, identify
@@ -87,7 +88,7 @@ async def load(cluster, client):
 
     async def progress():
         goal = len(posts) + 12
-        await until(lambda: asyncio.sleep(0, len(posts) >= goal), "no posts were read")
+        await until(lambda: len(posts) >= goal, "more posts")
 
     async with (
         redis.asyncio.from_url(cluster.store_urls["eu"]) as store,
@@ -138,7 +139,7 @@ async def test_no_call_fails_while_certificates_and_their_authority_change(tmp_p
 
         # Revoke the old certificates at once, without waiting for their owners.
         old.revoke(serials)
-        await until(lambda: is_refused(cluster.endpoints, old_credentials), "nothing was revoked")
+        await until(lambda: is_refused(cluster.endpoints, old_credentials), "the revocation")
         await progress()
         replace(old.revocation_file, new.revocation_file.read_bytes())
         replace(old.file, new.file.read_bytes())
@@ -175,7 +176,7 @@ async def test_a_refusal_and_a_fork_find_new_files_and_a_call_looks_at_none(tmp_
             assert threading.get_ident() not in looks
 
             authority.revoke([authority.serial_of(Path(files.tls_cert))])
-            await until(lambda: is_refused(cluster.endpoints, files), "nothing was revoked")
+            await until(lambda: is_refused(cluster.endpoints, files), "the revocation")
             for client in (shared, unary):
                 with pytest.raises(Unauthenticated, match="revoked") as refusal:
                     client.register_request()

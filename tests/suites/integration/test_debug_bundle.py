@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import pytest
 from click.testing import CliRunner
+from support.waiting import until
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft.cli.app import app
@@ -28,7 +29,6 @@ from rendezvous_raft.devcluster.cluster import (
 from rendezvous_raft.devcluster.node_process import NodeProcess, fetch_page
 from rendezvous_raft.devcluster.store import DevStore
 from rendezvous_raft.devcluster.topology import free_ports, monitor_toml
-from rendezvous_raft.lab.local_cluster import until
 from rendezvous_raft.tls.identity import ClientRole
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -170,7 +170,7 @@ async def logged(file, *words):
         lines = file.read_text().splitlines()
         return any(all(word in line for word in words) for line in lines)
 
-    await until(is_there, f"{file.name} did not say {words}")
+    await until(is_there, f"{words} in {file.name}")
 
 
 async def test_planted_secrets_appear_in_no_log_metric_page_or_bundle(tmp_path):
@@ -195,7 +195,7 @@ async def test_planted_secrets_appear_in_no_log_metric_page_or_bundle(tmp_path):
         async def shows_the_answer_of_redis():
             return "unknown command" in await page(monitor.http_address, "/statusz")
 
-        await until(shows_the_answer_of_redis, "the monitor did not show the error of Redis")
+        await until(shows_the_answer_of_redis, "the error of Redis at the monitor")
 
         # A key in the place of each other file makes the processes complain about it.
         for name in ("n1.pem", "ca.crl", "monitor.pem"):

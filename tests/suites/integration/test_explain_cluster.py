@@ -67,7 +67,7 @@ def blocked_of(reader: subprocess.Popen[str]) -> Any:
         assert line == {"unexplained": "request_not_found"}
 
 
-def until(stream: Any, kind: str) -> list[Any]:
+def changes_up_to(stream: Any, kind: str) -> list[Any]:
     """The changes of a watch, to the first one of a kind."""
     seen = [next_line(stream)]
     while seen[-1]["kind"] != kind:
@@ -116,11 +116,11 @@ def test_an_operator_finds_out_why_a_reader_hangs(tmp_path: Path) -> None:
             with program(*view) as watcher:
                 assert next_line(watcher.stdout)["kind"] == "described"
                 rendezvous(us, "branch", "close", "p1", "--region", "eu")
-                closed = until(watcher.stdout, "closed")[-1]
+                closed = changes_up_to(watcher.stdout, "closed")[-1]
                 assert (closed["branch_id"], closed["region"]) == ("p1", "eu")
                 rendezvous(us, "branch", "close", "p1", "--region", "us")
                 rendezvous(us, "branch", "close", "m1", "--global")
-                until(watcher.stdout, "settled")
+                changes_up_to(watcher.stdout, "settled")
                 assert watcher.wait(60) == 0
 
             said = [json.loads(line) for line in reader.stderr or ()]
@@ -152,7 +152,7 @@ def test_waits_that_mask_each_other_are_seen_from_every_node(tmp_path: Path) -> 
             with program("watch", "--request", "r1", "-o", "jsonl", "--endpoints", ap) as watcher:
                 first = next_line(watcher.stdout)["request"]
                 if not first["waiters"]:
-                    until(watcher.stdout, "wait_began")
+                    changes_up_to(watcher.stdout, "wait_began")
                 waiters = rendezvous(ap, "request", "show", "r1")["waiters"]
                 assert [(w["node"], w["leased"], w["blocked_for"]) for w in waiters] == [
                     ("n2", True, None)
@@ -161,5 +161,5 @@ def test_waits_that_mask_each_other_are_seen_from_every_node(tmp_path: Path) -> 
                 result = rendezvous(ap, "request", "wait", "r1", "--zone", "a")
                 assert result["outcome"] in {"immediate", "blocked"}
                 rendezvous(ap, "branch", "close", "a", "--region", "eu")
-                until(watcher.stdout, "wait_ended")
+                changes_up_to(watcher.stdout, "wait_ended")
             assert greater.wait(60) == 0

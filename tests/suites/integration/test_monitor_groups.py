@@ -10,11 +10,12 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from support.waiting import until
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.arguments import BranchSpec
@@ -60,12 +61,6 @@ class RememberingProbe:
         """Nothing is held."""
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Bounded by the test's own time."""
-    while not condition():
-        await asyncio.sleep(0.02)
-
-
 def groups_of(node: DevNode) -> list[dict[str, object]]:
     """The groups that a node knows of, as its status page shows them."""
     with urlopen(f"http://{node.http_address}/statusz", timeout=20) as answer:
@@ -109,14 +104,14 @@ async def test_monitors_at_two_nodes_share_and_take_over(tmp_path: Path) -> None
         branches = await register(writer, 40)
         # Streams are in the order of the log: who looks for a later one was told of all before.
         later = await register(writer, 40)
-        await until(lambda: one.asked | other.asked >= branches | later)
+        await until(lambda: one.asked | other.asked >= branches | later, timeout_s=None)
         assert one.asked & later
         assert other.asked & later
         assert not one.asked & other.asked & branches
         # The second monitor and its node are gone at once, without a word.
         os.kill(cluster.process("n2").pid, signal.SIGKILL)
         running[1].cancel()
-        await until(lambda: one.asked >= branches | later)
+        await until(lambda: one.asked >= branches | later, timeout_s=None)
         store.visible = True
         answer = await writer.wait_request(request_id="r", region="eu", timeout=60.0)
         assert not answer.timed_out

@@ -12,7 +12,8 @@ import stored_markers
 import stored_replica
 import stored_shards
 from support.released import Version
-from versions import HERE, Node, application, pack, until
+from support.waiting import until_sync
+from versions import HERE, Node, application, pack
 
 from rendezvous_raft import Client
 from scripts.check_releases import check_out
@@ -24,7 +25,7 @@ def record_node(version, directory, target):
     with node.run(version), Client(node.grpc) as client:
         node.wait_until_ready()
         client.register_request("expired")
-        until(lambda: not client.list_requests().requests, "the request has expired")
+        until_sync(lambda: not client.list_requests().requests, "the request has expired")
         node.stop()
     node.configure()
     with node.run(version):  # ends with SIGKILL, so the log has entries that no snapshot covers

@@ -9,7 +9,8 @@ from contextlib import contextmanager
 
 import httpx
 from support.released import PATIENCE_S
-from versions import HERE, Node, free_address, pack, until
+from support.waiting import until_sync
+from versions import HERE, Node, free_address, pack
 
 from rendezvous_raft import Client
 
@@ -84,4 +85,4 @@ def record(version, directory, target):
 
 def _wait_for_a_snapshot(replica):
     line = b"\nrendezvous_replicate_snapshot_index 4.0"
-    until(lambda: line in replica.get("/metrics"), "a snapshot")
+    until_sync(lambda: line in replica.get("/metrics"), "a snapshot")

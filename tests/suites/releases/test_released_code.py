@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 from support.released import CURRENT, PATIENCE_S
+from support.waiting import until_sync
 from versions import (
     APPLICATION,
     HERE,
@@ -16,7 +17,6 @@ from versions import (
     first_command_version,
     free_address,
     leaves,
-    until,
 )
 
 from rendezvous_raft import Client, Status
@@ -56,7 +56,7 @@ def tour(directory, *, server, clients):
         lines = ["check health", "cluster status", "cluster members", "request show tour"]
         lines += ["request list", "branch register --service mails --region eu"]
         answers = {line: clients.command(line, "--endpoints", node.grpc) for line in lines}
-        until(lambda: monitor.status()["watches"][0]["pending"] == 1, "one branch is pending")
+        until_sync(lambda: monitor.status()["watches"][0]["pending"] == 1, "one branch is pending")
         pages = {"node": node.status(), "request": json.loads(node.get("/requests/tour"))}
         return pages, {**answers, "monitor": monitor.status()}
 
@@ -79,7 +79,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
         stack.enter_context(monitor.run(release))
         for daemon in (*nodes, monitor):
             daemon.wait_until_ready()
-        until(lambda: command_versions(nodes) == {old_commands}, "the start")
+        until_sync(lambda: command_versions(nodes) == {old_commands}, "the start")
 
         with load([release, CURRENT], nodes, monitor) as (progress, finished):
 
@@ -101,12 +101,12 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
             restart(second, CURRENT)
             assert command_versions(nodes) == {old_commands}
             restart(third, CURRENT)
-            until(lambda: command_versions(nodes) == {EVIDENCE_VERSION}, "the activation")
+            until_sync(lambda: command_versions(nodes) == {EVIDENCE_VERSION}, "the activation")
             progress()
 
         # A wait ends before its close is committed, so the last closes may be in flight.
         monitor.wait_until_ready()
-        until(lambda: not monitor.status()["watches"][0]["pending"], "the last closes")
+        until_sync(lambda: not monitor.status()["watches"][0]["pending"], "the last closes")
         with Client([node.grpc for node in nodes], timeout=PATIENCE_S) as client:
             for name in finished:
                 (branch,) = client.describe_request(name).branches
@@ -138,7 +138,9 @@ def load(versions, nodes, monitor):
 
     def progress():
         goals = {file: len(requests_in(file)) + 20 for file in files}
-        until(lambda: all(len(requests_in(file)) >= goals[file] for file in files), "more requests")
+        until_sync(
+            lambda: all(len(requests_in(file)) >= goals[file] for file in files), "more requests"
+        )
 
     with ExitStack() as stack:
         processes = []

@@ -9,7 +9,8 @@ import stored_shards
 from stored_replica import BODIES, SNAPSHOTS, Replica
 from stored_shards import HOME
 from support.released import CURRENT, PATIENCE_S
-from versions import HERE, Node, application, leaves, releases_with, unpack, until
+from support.waiting import until_sync
+from versions import HERE, Node, application, leaves, releases_with, unpack
 
 from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context
 from rendezvous_raft.core.commands import EVIDENCE_VERSION
@@ -37,7 +38,9 @@ def check_contents(release, node):
     # The first run converts the state to today's format, and the second one reads that.
     with node.run(CURRENT), Client(node.grpc) as client:
         node.wait_until_ready()
-        until(lambda: node.status()["commands"]["version"] == EVIDENCE_VERSION, "the activation")
+        until_sync(
+            lambda: node.status()["commands"]["version"] == EVIDENCE_VERSION, "the activation"
+        )
         client.take_snapshot()
     with node.run(CURRENT), Client(node.grpc, region="us") as client:
         node.wait_until_ready()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import sqlite3
 import tarfile
-import time
 import urllib.request
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 from support.released import PATIENCE_S
+from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.topology import free_ports
 
@@ -69,7 +69,7 @@ class Daemon:
         assert self.process.wait(PATIENCE_S) == 0
 
     def wait_until_ready(self):
-        until(lambda: self.get("/readyz"), f"{self.name} is ready")
+        until_sync(lambda: self.get("/readyz"), f"{self.name} is ready")
 
     def get(self, path):
         """Returns a page, or None if the process does not serve it now."""
@@ -124,13 +124,6 @@ class Monitor(Daemon):
 
 def free_address():
     return f"127.0.0.1:{free_ports(1)[0]}"
-
-
-def until(condition, what):
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out before {what}"
-        time.sleep(0.05)  # tidy: allow sleeping-tests: polls another process
 
 
 def leaves(value, path=""):

@@ -38,7 +38,7 @@ def transfer(leader: Host, target: Host | None) -> list[object]:
     return results
 
 
-def until(world: World, is_true: Callable[[], bool], step_s: float = 0.05) -> float:
+def advance_until(world: World, is_true: Callable[[], bool], step_s: float = 0.05) -> float:
     """Returns how many simulated seconds passed until something was true."""
     began_s = world.scheduler.now_s
     while not is_true():
@@ -65,10 +65,10 @@ def led_from_ap(*regions: str) -> Iterator[tuple[World, Host, Host, Host]]:
         eu, us, ap = world.hosts
         for host in world.hosts:
             restart(host, *regions)
-        until(world, lambda: all(host.is_up for host in world.hosts), 0.001)
+        advance_until(world, lambda: all(host.is_up for host in world.hosts), 0.001)
         for host in (eu, us):
             host.running.raft.election_deadline_s += 10
-        until(world, lambda: ap.is_leader)
+        advance_until(world, lambda: ap.is_leader)
         world.advance(0.1)
         yield world, eu, us, ap
 
@@ -97,7 +97,7 @@ def test_the_second_region_leads_while_the_first_is_down() -> None:
         world.advance(RETURNED_S)
         assert (world.leader(), notes(us)) == (us, "n1 does not answer n2")
         eu.start()
-        until(world, lambda: eu.is_leader)
+        advance_until(world, lambda: eu.is_leader)
 
 
 def _drains(world: World, host: Host) -> None:
@@ -135,7 +135,7 @@ def test_a_sick_member_is_not_asked(fault: Callable[[World, Host], object], note
         eu.is_draining = False
         eu.kill(power=False)
         world.heal()
-        until(world, lambda: eu.is_leader)
+        advance_until(world, lambda: eu.is_leader)
 
 
 def test_a_member_that_answers_late_is_not_asked() -> None:
@@ -179,7 +179,7 @@ def test_the_delay_doubles_after_each_failed_transfer() -> None:
         eu.running.raft._on_timeout_now = lambda *_: None
         for delay_s in (2, 4, 8):
             ap.log.events.clear()
-            took_s = until(world, lambda: "preferred_leader_failed" in ap.log.events)
+            took_s = advance_until(world, lambda: "preferred_leader_failed" in ap.log.events)
             assert delay_s < took_s < delay_s + 1.5
             (one,) = write(world, ap, 1)
             world.advance(0.05)
@@ -193,11 +193,11 @@ def test_the_delay_doubles_for_a_member_that_dies_whenever_it_leads(
     monkeypatch.setattr("rendezvous_raft.replication.raft.preferred_leader.PROVEN_S", 3.0)
     with led_from_ap("eu") as (world, eu, _us, _ap):
         for delay_s, leads_s in ((2, 0.5), (4, 0.5), (8, 4.0), (2, 0.5)):
-            assert delay_s < until(world, lambda: eu.is_leader) < delay_s + 1.9
+            assert delay_s < advance_until(world, lambda: eu.is_leader) < delay_s + 1.9
             world.advance(leads_s)
             restart(eu, "eu")
             eu.stop()
-            until(world, lambda: any(host.is_leader for host in world.hosts))
+            advance_until(world, lambda: any(host.is_leader for host in world.hosts))
             eu.resume()
 
 
@@ -233,7 +233,7 @@ def test_a_leader_that_an_operator_named_stays_until_the_next_transfer() -> None
         transfer(eu, None)
         world.advance(0.2)
         assert world.leader() is not eu
-        until(world, lambda: eu.is_leader)
+        advance_until(world, lambda: eu.is_leader)
 
 
 def test_an_operator_can_name_the_leader_itself() -> None:
@@ -245,7 +245,7 @@ def test_an_operator_can_name_the_leader_itself() -> None:
 
 def test_an_order_during_an_automatic_transfer_waits_for_it() -> None:
     with led_from_ap("eu") as (world, _eu, us, ap):
-        until(world, lambda: ap.running.raft.successor is not None, 0.001)
+        advance_until(world, lambda: ap.running.raft.successor is not None, 0.001)
         shutdown, other = transfer(ap, None), transfer(ap, us)
         world.advance(0.5)
         assert shutdown == ["n1"]
@@ -255,7 +255,7 @@ def test_an_order_during_an_automatic_transfer_waits_for_it() -> None:
 
 def test_the_preferred_leader_can_be_removed() -> None:
     with led_from_ap("eu") as (world, eu, _us, _ap):
-        until(world, lambda: eu.is_leader)
+        advance_until(world, lambda: eu.is_leader)
         for _ in range(2):  # it hands over, and its successor makes the change
             world.advance(0.5)
             leader = world.leader()

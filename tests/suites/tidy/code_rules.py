@@ -10,7 +10,8 @@ from tidy.tree import PACKAGE, Finding, Source, Tree
 
 FUNCTION_LINES_MAX = 70
 CODE = (PACKAGE, "scripts", "chaos")
-MAY_SLEEP = ("tests/suites/integration",)
+WAITING = "tests/support/waiting.py"
+MAY_SLEEP = ("tests/suites/integration", WAITING)
 MAY_EXIT = (f"{PACKAGE}/cli", f"{PACKAGE}/__main__.py")
 
 EMPTY_WORDS = frozenset({"util", "utils", "manager", "helper", "helpers", "misc", "common"})
@@ -19,6 +20,7 @@ EMPTY_CLASS_WORDS = EMPTY_WORDS | {"data", "handle"}
 
 EXITS = frozenset({"exit", "quit", "sys.exit", "os._exit", "os.abort"})
 SLEEPS = frozenset({"time.sleep", "asyncio.sleep", "anyio.sleep", "trio.sleep"})
+POLLING_NAMES = frozenset({"until", "until_sync", "wait_until", "eventually"})
 QUEUES = frozenset(
     f"{module}.{name}"
     for module in ("queue", "asyncio", "multiprocessing")
@@ -119,6 +121,23 @@ def sleeping_tests(tree: Tree) -> Iterator[Finding]:
 def _is_turn(call: ast.Call) -> bool:
     first = call.args[0] if call.args else None
     return isinstance(first, ast.Constant) and first.value == 0
+
+
+def second_until(tree: Tree) -> Iterator[Finding]:
+    """Tests wait for a condition with `until` or `until_sync` of tests/support/waiting.py."""
+    for source in tree.python("tests"):
+        if source.path == WAITING:
+            continue
+        for node in source.nodes:
+            match node:
+                case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+                    names = {name.lstrip("_")}
+                case ast.ImportFrom(module, aliases) if module != "support.waiting":
+                    names = {alias.name for alias in aliases}
+                case _:
+                    continue
+            for name in names & POLLING_NAMES:
+                yield Finding(source.path, node.lineno, f"another `{name}`")
 
 
 def swallowing(tree: Tree) -> Iterator[Finding]:

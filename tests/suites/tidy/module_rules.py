@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from tidy.tree import PACKAGE, Finding, Source, Tree
 
 EXPLAINED = ("core", "node", "replication", "monitor", "shims", "instrument", "interceptor")
+BESIDE_THE_MIRROR = frozenset({"conftest.py", "suites", "support"})
 SCRIPT = re.compile(rf'^\w+ = "({PACKAGE}[\w.]*):\w+"', re.MULTILINE)
 LATE_IMPORT = re.compile(r"\.?[a-z_][\w.]*(:\w+)?")
 # What users, tests and programs of others start from.
@@ -51,6 +52,17 @@ def test_modules(tree: Tree) -> Iterator[Finding]:
         if name in first:
             yield Finding(source.path, 0, f"has the name of {first[name]}")
         first.setdefault(name, source.path)
+
+
+def test_places(tree: Tree) -> Iterator[Finding]:
+    """Each directory of tests/ has the name of a package or module; see tests/README.md."""
+    for path in sorted(tree.paths):
+        directory, _, name = path.rpartition("/")
+        if directory != "tests" or name in BESIDE_THE_MIRROR:
+            continue
+        holds_tests = any(tree.python(path))
+        if holds_tests and not {f"{PACKAGE}/{name}", f"{PACKAGE}/{name}.py"} & tree.paths:
+            yield Finding(path, 0, f"{PACKAGE} has no package or module {name!r}")
 
 
 def module_name(path: str) -> str:

@@ -27,6 +27,7 @@ RULES: dict[str, Rule] = {
     "future-annotations": code_rules.future_annotations,
     "empty-names": code_rules.empty_names,
     "sleeping-tests": code_rules.sleeping_tests,
+    "second-until": code_rules.second_until,
     "swallowing": code_rules.swallowing,
     "exits": code_rules.exits,
     "unbounded-queues": code_rules.unbounded_queues,
@@ -36,6 +37,7 @@ RULES: dict[str, Rule] = {
     "design-documents": module_rules.design_documents,
     "dead-modules": module_rules.dead_modules,
     "test-modules": module_rules.test_modules,
+    "test-places": module_rules.test_places,
 }
 WITHOUT_EXCEPTIONS = {"impurity", "set-order", "design-documents", "dead-modules"}
 
@@ -106,6 +108,8 @@ PLANTED = [
     ("sleeping-tests", UNIT_TEST, "import time\ntime.sleep(1)\n"),
     ("sleeping-tests", UNIT_TEST, "from asyncio import sleep as nap\nawait nap(0.1)\n"),
     ("sleeping-tests", "tests/conftest.py", "import asyncio as a\na.sleep(delay)\n"),
+    ("second-until", UNIT_TEST, "def f():\n    async def _until(condition): pass\n"),
+    ("second-until", UNIT_TEST, "from rendezvous_raft.lab.local_cluster import until\n"),
     ("swallowing", NODE, "try: f()\nexcept: g()\n"),
     ("swallowing", NODE, "try: f()\nexcept Exception: pass\n"),
     ("swallowing", UNIT_TEST, "try: f()\nexcept (KeyError, BaseException): ...\n"),
@@ -134,6 +138,8 @@ PLANTED = [
     ("impurity", "rendezvous_raft/types.py", "from uuid import uuid4\n"),
     ("design-documents", CORE, ""),
     ("dead-modules", NODE, "x = 1\n"),
+    ("test-places", "tests/test_loose.py", ""),
+    ("test-places", "tests/security/test_example.py", ""),
 ]
 
 # Each is a breach of set-order, as a statement in a function of the core.
@@ -241,6 +247,7 @@ INNOCENT = [
     ("empty-names", NODE, "class DatabaseProbe: pass\n"),
     ("sleeping-tests", UNIT_TEST, "import asyncio\nawait asyncio.sleep(0)\n"),
     ("sleeping-tests", "tests/suites/integration/test_x.py", "import time\ntime.sleep(1)\n"),
+    ("second-until", UNIT_TEST, "from support.waiting import until\n"),
     ("swallowing", NODE, "try: f()\nexcept KeyError: pass\n"),
     ("swallowing", NODE, "try: f()\nexcept Exception as error:\n    report(error)\n"),
     ("exits", "rendezvous_raft/cli/app.py", "import sys\nsys.exit(1)\n"),
