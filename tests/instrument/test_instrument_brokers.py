@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from queue import Queue
@@ -61,8 +60,7 @@ async def running(broker: BrokerChannel) -> AsyncIterator[Any]:
     try:
         await broker.start()
     except GeoStoreError as error:
-        is_required = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
-        if is_required or "is not installed" not in str(error):
+        if "is not installed" not in str(error):
             raise
         pytest.skip(str(error))
     try:

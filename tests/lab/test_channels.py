@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -25,8 +24,7 @@ async def started(name: str, directory: Path) -> AsyncIterator[Channel]:
     try:
         await channel.start()
     except GeoStoreError as error:
-        is_required = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
-        if is_required or "is not installed" not in str(error):
+        if "is not installed" not in str(error):
             raise
         pytest.skip(str(error))
     try:

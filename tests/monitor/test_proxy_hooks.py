@@ -17,6 +17,7 @@ from pkgutil import resolve_name
 
 import aiohttp
 import pytest
+from support.cluster import start_server
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient
@@ -24,7 +25,6 @@ from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.monitor.runner import MonitorProcess
 from rendezvous_raft.monitor.settings import MonitorConfig
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.settings.node import NodeConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -202,9 +202,9 @@ async def test_no_outage_fails_a_request(site, proxy):
 
 @PROXIES
 async def test_the_proxy_passes_the_context_to_a_node(site, proxy):
-    node = await build_server(NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0"))
-    await node.start()
-    site.stack.push_async_callback(node.close)
+    node = await start_server(
+        site.stack, NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0")
+    )
     await site.start(node=node.grpc_address)
     service = await site.service()
     guarded = await site.proxy(proxy, service, node.http_address, path="/v1/wait?region=us&")

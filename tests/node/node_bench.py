@@ -6,6 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Coroutine
 from typing import TypeVar
 
+from support import builders
+from support.cluster import node_over
+
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.fake_replicator import FakeReplicator
 from chaos.benches.virtual_time import settle
@@ -31,21 +34,17 @@ from rendezvous_raft.node.calls import (
     WaitAnswer,
     WaitQuery,
 )
-from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import (
     BranchId,
-    BranchKind,
     Consistency,
-    NodeName,
     Region,
     RequestId,
     Revision,
     Service,
     Tag,
-    Zone,
 )
 
 T = TypeVar("T")
@@ -53,52 +52,11 @@ R1 = RequestId("r1")
 LOCAL = Freshness(Consistency.LOCAL)
 LINEARIZABLE = Freshness(Consistency.LINEARIZABLE)
 DEADLINE_S = 30.0
+branch, scope = builders.branch, builders.scope
 
 
 def session(revision: int) -> Freshness:
     return Freshness(Consistency.SESSION, Revision(revision))
-
-
-def branch(
-    branch_id: str,
-    *regions: str,
-    service: str = "post",
-    tag: str = "",
-    zone: str = "",
-    parent: str = "",
-    monitored: bool = True,
-    regionless: bool = False,
-) -> NewBranch:
-    """A branch; without regions a global one."""
-    kind = BranchKind.REGIONAL if regions else BranchKind.GLOBAL
-    return NewBranch(
-        branch_id=BranchId(branch_id),
-        service=Service(service),
-        tag=Tag(tag),
-        kind=BranchKind.REGIONLESS if regionless else kind,
-        regions=tuple(Region(region) for region in sorted(regions)),
-        zone=Zone(zone),
-        parent_branch_id=BranchId(parent),
-        monitored=monitored,
-    )
-
-
-def scope(
-    *services: str,
-    region: str = "",
-    tag: str = "",
-    zone: str | None = None,
-    waiter: str = "",
-    dependencies: bool = False,
-) -> Scope:
-    return Scope(
-        services=tuple(Service(service) for service in services),
-        region=Region(region),
-        tag=Tag(tag),
-        zone=None if zone is None else Zone(zone),
-        waiter_service=Service(waiter),
-        wait_dependencies=dependencies,
-    )
 
 
 def close(branch_id: str, region: str = "", *, all_regions: bool = False) -> Close:
@@ -154,11 +112,10 @@ class NodeBench:
         self.ids = RandomIds()
         self.book = Book()
         self.limits = limits or NodeLimits()
-        self.node = Node(
-            name=NodeName(name),
-            region=Region("eu"),
-            replicator=self.engine,
-            clock=self.clock,
+        self.node = node_over(
+            self.engine,
+            self.clock,
+            name=name,
             ids=self.ids,
             limits=self.limits,
             observer=self.book,

@@ -46,7 +46,7 @@ async def test_waits_of_other_regions_and_of_all_stay(closing: NodeBench) -> Non
     assert not everywhere.done()
 
 
-async def test_a_wait_that_begins_meanwhile_sees_it_too(closing: NodeBench) -> None:
+async def test_a_new_wait_sees_a_close_that_is_not_yet_committed(closing: NodeBench) -> None:
     # semantics: R6
     await closing.blocked(closing.close_all(close("b1", "eu")))
     answer = await closing.wait(scope(region="eu"))

@@ -231,7 +231,7 @@ def test_no_change_before_the_leader_committed_in_its_term(bench: RaftBench) -> 
         bench["b"].raft.propose_membership(Membership(()))
 
 
-def test_a_change_that_is_overwritten_is_taken_back(bench: RaftBench) -> None:
+def test_a_new_leader_rolls_back_an_uncommitted_membership_change(bench: RaftBench) -> None:
     bench.cut("a")
     before = bench["b"].raft.membership
     leader = bench["a"].raft

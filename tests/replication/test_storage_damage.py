@@ -72,7 +72,7 @@ async def test_zeros_over_the_newest_entries_and_their_marks_are_refused(closed:
         assert HEADER_BYTES <= caught.value.offset <= begin
 
 
-async def test_after_an_orderly_end_and_a_power_loss_they_are_refused_too() -> None:
+async def test_zeroed_entries_are_refused_after_a_clean_close_and_a_power_loss() -> None:
     life = Life(MemoryFiles())
     life.open()
     life.append(b"acknowledged")

@@ -10,6 +10,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner, Result
 from front_end import CLOCK_STOPPED, loopback_config
+from support.cluster import start_server
 
 from rendezvous_raft import (
     AsyncClient,
@@ -25,7 +26,6 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
 
 READS: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
@@ -46,9 +46,9 @@ async def servers() -> AsyncIterator[tuple[Server, Server]]:
     async with AsyncExitStack() as stack:
         started = []
         for _ in range(2):
-            server = await build_server(loopback_config(limits=CLOCK_STOPPED))
-            await server.start()
-            stack.push_async_callback(server.close, drain_timeout_s=5)
+            server = await start_server(
+                stack, loopback_config(limits=CLOCK_STOPPED), drain_timeout_s=5
+            )
             started.append(server)
         yield started[0], started[1]
 

@@ -55,7 +55,7 @@ async def test_an_answer_that_is_too_large_names_the_limit(
     check_refused(await failure_of(getattr(front.stub, method)(request)))
 
 
-async def test_so_does_the_status_of_a_cluster(front: FrontEnd) -> None:
+async def test_a_cluster_status_that_is_too_large_names_the_limit(front: FrontEnd) -> None:
     # semantics: L3
     status = front.node.cluster_status
     members = tuple(MemberStatus(name, "eu", name, name, None, True, 0) for name in NAMES)
@@ -65,7 +65,7 @@ async def test_so_does_the_status_of_a_cluster(front: FrontEnd) -> None:
     )
 
 
-async def test_so_does_an_event_of_a_stream(front: FrontEnd) -> None:
+async def test_a_stream_event_that_is_too_large_names_the_limit(front: FrontEnd) -> None:
     # semantics: L3
     locator = bytes(GRPC_MESSAGE_BYTES_MAX)
     event = BranchIsOpen("b", "r", "", locator, 0, is_global=False, revision=AT)

@@ -15,6 +15,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from structlog.testing import capture_logs
+from support.cluster import start_server
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
@@ -129,9 +130,7 @@ async def test_a_cluster_with_tls_everywhere(
         servers = []
         for name in NAMES:
             config = config_of(name, tmp_path, members, certificates.settings(name))
-            server = await build_server(config)
-            stack.push_async_callback(server.close, drain_timeout_s=0)
-            await server.start()
+            server = await start_server(stack, config, drain_timeout_s=0)
             servers.append(server)
         for number, server in enumerate(servers):
             async with certificates.channel(server) as channel:
@@ -304,9 +303,7 @@ async def test_the_steps_that_replace_the_authority_of_clients(tmp_path: Path) -
             return await call.code() is grpc.StatusCode.OK
 
     async with AsyncExitStack() as stack:
-        server = await build_server(config)
-        stack.push_async_callback(server.close, drain_timeout_s=0)
-        await server.start()
+        server = await start_server(stack, config, drain_timeout_s=0)
         both = old_ca + new_ca
         assert not await is_served(new, both)
         old.authority.file.write_bytes(both)

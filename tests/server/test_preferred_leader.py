@@ -11,12 +11,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 from click.testing import CliRunner
+from support.cluster import start_server
 from support.waiting import until
 
 from deploy.aws.cluster import Cluster
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.topology import free_ports
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
 from rendezvous_raft.settings.node import NodeConfig
 
@@ -71,10 +71,7 @@ async def test_the_leadership_returns_after_a_restart(tmp_path: Path) -> None:
                 # The nodes share an event loop. A pause of it must not end the operator's choice.
                 timers={"election_min_ms": 4_000, "election_max_ms": 6_000},
             )
-            server = await build_server(config)
-            await server.start()
-            stack.push_async_callback(server.close, drain_timeout_s=1)
-            return server
+            return await start_server(stack, config, drain_timeout_s=1)
 
         eu, us, ap = [await start(member["name"]) for member in members]
         await until(lambda: us.node.status().leader == "eu-1", timeout_s=60)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s
 from replicator_contract import IDS
+from support.cluster import node_over
 from support.waiting import until
 
 from rendezvous_raft.core.commands import (
@@ -21,11 +22,10 @@ from rendezvous_raft.core.commands import (
 )
 from rendezvous_raft.node.calls import BranchIsOpen, SubscriptionKey, Synced
 from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.engine import RaftReplicator
-from rendezvous_raft.types import BranchId, NodeName, Region, RequestId, Service
+from rendezvous_raft.types import BranchId, Region, RequestId, Service
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,10 @@ async def cluster(tmp_path: Path) -> AsyncIterator[RaftCluster]:
 @asynccontextmanager
 async def pulsing_nodes(cluster: RaftCluster) -> AsyncIterator[dict[str, Node]]:
     """A node over each engine, that pulses; the engines run already."""
-    nodes = {name: node_over(engine) for name, engine in cluster.engines.items()}
+    nodes = {
+        name: node_over(engine, CLOCK, ids=IDS, limits=LIMITS)
+        for name, engine in cluster.engines.items()
+    }
     pulses = [asyncio.create_task(node._housekeeping.run()) for node in nodes.values()]
     try:
         yield nodes
@@ -54,18 +57,6 @@ async def pulsing_nodes(cluster: RaftCluster) -> AsyncIterator[dict[str, Node]]:
         for node in nodes.values():
             node.begin_drain()
             await node._groups.close()
-
-
-def node_over(engine: RaftReplicator) -> Node:
-    return Node(
-        name=NodeName(engine.status().name),
-        region=Region("eu"),
-        replicator=engine,
-        clock=CLOCK,
-        ids=IDS,
-        limits=LIMITS,
-        observer=SilentObserver(),
-    )
 
 
 class Watcher:
@@ -122,7 +113,7 @@ async def test_the_leader_activates_what_every_member_says_it_knows(cluster: Raf
             )
 
 
-async def test_a_member_that_is_down_has_not_said_so(cluster: RaftCluster) -> None:
+async def test_a_member_that_is_down_counts_as_the_oldest_version(cluster: RaftCluster) -> None:
     """It may come back as an older program, which halts on what newer commands bring."""
     # semantics: U5
     leader = await cluster.leader()

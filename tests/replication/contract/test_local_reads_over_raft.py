@@ -14,14 +14,12 @@ from typing import Any
 import pytest
 from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s
 from replicator_contract import IDS
+from support.cluster import node_over
 from support.waiting import until
 
 from rendezvous_raft.core.commands import Close, CloseBranches, NewBranch, RegisterBranches, Scope
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness, WaitQuery
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.observability.metrics import EngineMetrics, MetricsRegistry
-from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.types import (
     BranchId,
@@ -66,15 +64,7 @@ class Follower:
             self._send(peer, message)
 
         engine._links.send = send  # type: ignore[method-assign]
-        self.node = Node(
-            name=NodeName(engine.status().name),
-            region=Region("eu"),
-            replicator=engine,
-            clock=CLOCK,
-            ids=IDS,
-            limits=NodeLimits(),
-            observer=SilentObserver(),
-        )
+        self.node = node_over(engine, CLOCK, ids=IDS)
 
     def counted(self) -> dict[str, float]:
         """The metric by kind."""

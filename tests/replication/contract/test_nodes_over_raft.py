@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from contract_cluster import CLOCK, RaftCluster, raft_cluster, soon_s
 from replicator_contract import IDS, branch
+from support.cluster import node_over
 from support.waiting import until
 
 from rendezvous_raft.core.commands import (
@@ -27,12 +28,9 @@ from rendezvous_raft.node.calls import (
     WaitQuery,
 )
 from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import Replicator, SilentObserver
-from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import (
     BranchId,
     Consistency,
-    NodeName,
     Region,
     RequestId,
     Service,
@@ -52,19 +50,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[RaftCluster]:
         yield cluster
 
 
-def node_over(engine: Replicator) -> Node:
-    """A node that is not opened: its engine runs already, and it pulses by hand."""
-    return Node(
-        name=NodeName(engine.status().name),
-        region=Region("eu"),
-        replicator=engine,
-        clock=CLOCK,
-        ids=IDS,
-        limits=NodeLimits(),
-        observer=SilentObserver(),
-    )
-
-
 async def names_until(stream: AsyncGenerator[list[SubscriptionEvent]], last: str) -> list[str]:
     """Ids of branches in the order of the stream, to a certain one; `SYNCED` for the mark."""
     names: list[str] = []
@@ -81,7 +66,7 @@ async def test_a_subscription_goes_on_under_the_next_leader(cluster: RaftCluster
     # semantics: U2, U4
     leader = await cluster.leader()
     (follower, other) = await cluster.followers()
-    stream = node_over(follower).subscribe(KEY)
+    stream = node_over(follower, CLOCK, ids=IDS).subscribe(KEY)
     assert await names_until(stream, "SYNCED") == ["SYNCED"]
     await leader.propose(branch("b1"), deadline_s=soon_s())
     assert await names_until(stream, "b1") == ["b1"]
@@ -93,7 +78,7 @@ async def test_a_subscription_goes_on_under_the_next_leader(cluster: RaftCluster
     await stream.aclose()
     # Another node lists the same, in the same order.
     await other.read_barrier(deadline_s=soon_s())
-    elsewhere = node_over(other).subscribe(KEY)
+    elsewhere = node_over(other, CLOCK, ids=IDS).subscribe(KEY)
     assert await names_until(elsewhere, "SYNCED") == ["b1", "b2", "b3", "SYNCED"]
     await elsewhere.aclose()
 
@@ -102,7 +87,7 @@ async def test_nodes_know_of_each_others_mutual_waits(cluster: RaftCluster) -> N
     """Two zones of a request wait for each other on two nodes; the lesser one goes on."""
     # semantics: S5, R7, R7.1
     (first, second) = await cluster.followers()
-    lesser, greater = node_over(first), node_over(second)
+    lesser, greater = node_over(first, CLOCK, ids=IDS), node_over(second, CLOCK, ids=IDS)
     both = tuple(
         NewBranch(BranchId(f"in-{zone}"), Service("post"), zone=Zone(zone)) for zone in ("a", "b")
     )

@@ -78,7 +78,7 @@ async def test_a_removed_member_can_be_added_again_with_its_files(cluster: RaftC
     await cluster.converged()
 
 
-async def test_by_a_snapshot_too(tmp_path: Path) -> None:
+async def test_a_new_member_catches_up_by_a_snapshot(tmp_path: Path) -> None:
     policy = SnapshotPolicy(entries_kept=5)
     async with raft_cluster(tmp_path, spare_ports=1, snapshots=policy) as cluster:
         await _join_by_snapshot(cluster)

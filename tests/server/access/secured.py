@@ -11,11 +11,10 @@ import aiohttp
 import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from support.waiting import until
+from support.cluster import activate_commands, start_server
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
@@ -65,12 +64,10 @@ class Secured:
             "drain_timeout_s": 0,
             **{f"{port}_address": "127.0.0.1:0" for port in ports},
         }
-        self.server = await build_server(NodeConfig(**self.settings(), **defaults | settings))
+        config = NodeConfig(**self.settings(), **defaults | settings)
+        self.server = await start_server(self._stack, config)
         self.node = self.server.node
-        await self.server.start()
-        self._stack.push_async_callback(self.server.close)
-        await self.node.keep_house()
-        await until(lambda: self.state.past is not None)
+        await activate_commands(self.node)
         return self
 
     @property

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from secured import DAY
 from structlog.testing import capture_logs
+from support.cluster import start_server
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient, InvalidArgument, PermissionDenied
@@ -20,7 +21,6 @@ from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.access.status import NO_LIST
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import CertificateSpec
 from rendezvous_raft.tls.protection import Protection, refusal_of
@@ -68,9 +68,9 @@ class Nodes:
             **dict.fromkeys(("grpc_tls_cert", "raft_tls_cert"), own.certificate),
             **dict.fromkeys(("grpc_tls_key", "raft_tls_key"), own.key),
         }
-        server = self.servers[name] = await build_server(NodeConfig(**defaults | settings))
-        self.secured._stack.push_async_callback(server.close, drain_timeout_s=0)
-        await server.start()
+        server = self.servers[name] = await start_server(
+            self.secured._stack, NodeConfig(**defaults | settings), drain_timeout_s=0
+        )
         return server
 
     async def ready(self, *names):

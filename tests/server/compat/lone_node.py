@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from support.cluster import node_over
+
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.fake_replicator import FakeReplicator
 from rendezvous_raft.core.commands import NewBranch, RegisterBranches
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
-from rendezvous_raft.node.system import RandomIds
-from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.types import BranchId, BranchKind, NodeName, Region, RequestId, Service, Tag
+from rendezvous_raft.types import BranchId, BranchKind, Region, RequestId, Service, Tag
 
 
 class LoneNode:
@@ -18,16 +16,7 @@ class LoneNode:
     def __init__(self) -> None:
         self.clock = LoopClock()
         self.engine = FakeReplicator(self.clock)
-        self.node = Node(
-            name=NodeName("n1"),
-            region=Region("eu"),
-            replicator=self.engine,
-            clock=self.clock,
-            ids=RandomIds(),
-            limits=NodeLimits(),
-            observer=SilentObserver(),
-            early_release=True,
-        )
+        self.node = node_over(self.engine, self.clock, early_release=True)
 
     def register(self, branch_id: str, rid: str) -> None:
         """A branch of the service `post`, open in `eu`."""

@@ -7,7 +7,7 @@ import re
 import aiohttp
 import grpc
 import pytest
-from support.waiting import until
+from support.cluster import activate_commands, start_server
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -15,7 +15,6 @@ from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import Metad
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.protocol.shard_map import request_id_in
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.gateway.process import Gateway
 from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.settings.node import NodeConfig
@@ -62,11 +61,10 @@ class World:
         self.stack = stack
 
     async def node(self, **settings):
-        server = await build_server(NodeConfig(**ANY_PORTS | settings, drain_timeout_s=0))
-        await server.start()
-        self.stack.push_async_callback(server.close)
-        await server.node.keep_house()
-        await until(lambda: server.node.replicator.state.state.past is not None)
+        server = await start_server(
+            self.stack, NodeConfig(**ANY_PORTS | settings, drain_timeout_s=0)
+        )
+        await activate_commands(server.node)
         return server
 
     async def shards(self, *names):

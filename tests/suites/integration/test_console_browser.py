@@ -21,12 +21,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from chromium import Page, chromium
+from support.cluster import start_server
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
 from rendezvous_raft.devcluster.node_process import fetch_status
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.client_files import ClientTlsFiles
@@ -219,9 +219,9 @@ async def lose_the_rest(page: Page, cluster: DevCluster, leader: str, follower: 
 async def test_names_stay_text_and_links_work_by_keyboard_behind_a_prefix(
     page: Page, stack: AsyncExitStack
 ) -> None:
-    server = await build_server(NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0"))
-    await server.start()
-    stack.push_async_callback(server.close)
+    server = await start_server(
+        stack, NodeConfig(grpc_address="127.0.0.1:0", http_address="127.0.0.1:0")
+    )
     prefix = await stack.enter_async_context(proxy(f"http://{server.http_address}"))
     client = await stack.enter_async_context(AsyncClient(server.grpc_address))
     names = {"request_id": ODD_ID, "tag": "</script><b>tag"}
@@ -281,9 +281,7 @@ async def test_the_console_says_how_to_get_access(
         grpc_tls_crl=authority.revocation_file,
         http_tls=http_tls,
     )
-    server = await build_server(config)
-    await server.start()
-    stack.push_async_callback(server.close)
+    server = await start_server(stack, config)
     target = f"{'https' if http_tls else 'http'}://{server.http_address}"
     tls = ssl.create_default_context(cafile=authority.file)
     prefix = await stack.enter_async_context(proxy(target, tls))
@@ -329,10 +327,7 @@ async def test_the_console_shows_the_certificates_of_another_shard_and_guards_it
             grpc_tls_crl=authority.revocation_file,
             authorization=authorization,
         )
-        server = await build_server(config)
-        await server.start()
-        stack.push_async_callback(server.close)
-        return server
+        return await start_server(stack, config)
 
     home, shard = await start("n1", 365, "audit"), await start("n2", 3, "enforce")
     operator = issue(CertificateSpec("client", "o", role=ClientRole.OPERATOR), 365)

@@ -15,6 +15,7 @@ from typing import Any
 
 import grpc
 from operations import Operation
+from support.cluster import node_over
 
 from chaos.benches.agreed_log import AgreedLog, LogReplicator
 from chaos.benches.fake_clock import WALL_BEGIN_MS
@@ -22,14 +23,13 @@ from chaos.simulation.loop import ProcessLoop
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import IdSource, SilentObserver
+from rendezvous_raft.node.ports import IdSource
 from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.server.api import metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.rpcs import RpcHandlers
-from rendezvous_raft.types import NodeName, Region
 
 NODES = {"n1": "eu", "n2": "us", "n3": "ap"}
 """The nodes with their regions."""
@@ -209,15 +209,7 @@ def start_node(
     clock = Clock(loop)
     engine = Member(log, name, clock=clock, limits=LIMITS, post=loop.post)
     engine.proposed = proposed
-    node = Node(
-        name=NodeName(name),
-        region=Region(NODES[name]),
-        replicator=engine,
-        clock=clock,
-        ids=ids,
-        limits=LIMITS,
-        observer=SilentObserver(),
-    )
+    node = node_over(engine, clock, name=name, region=NODES[name], ids=ids, limits=LIMITS)
     reporter = FailureReporter(status=node.status, logger=Logger())
     handlers = RpcHandlers(node=node, metrics=_METRICS, reporter=reporter)
     rpcs = metadata_service.rpcs(node, reporter=reporter, drain=DrainSignal())

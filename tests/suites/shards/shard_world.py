@@ -5,100 +5,33 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import aclosing
-from dataclasses import replace
 from types import SimpleNamespace
 
-import msgpack
+from support.cluster import JumpingClock, VirtualCluster
 
-from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
-from rendezvous_raft.core import invariants, snapshot
 from rendezvous_raft.node.calls import Freshness, SubscriptionKey
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
-from rendezvous_raft.node.system import RandomIds
-from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.protocol.shard_map import HOME, request_id_in
-from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.replication.local import LocalReplicator
-from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import shard_service
 from rendezvous_raft.server.api.metadata_service import MetadataService
 
-MINUTE, HOUR, DAY = 60, 3_600, 86_400
-LIMITS = NodeLimits(pulse_elapsed_ms_max=DAY * 1000, entry_pace_ms_max=0)
 
+class Cluster(VirtualCluster):
+    """A shard, called with the messages of the wire."""
 
-class JumpingClock(LoopClock):
-    skipped_s = 0
+    is_up = True
 
-    def monotonic_s(self):
-        return super().monotonic_s() + self.skipped_s
+    async def start(self, *arguments):
+        await super().start(*arguments)
+        await self.node.keep_house()
 
-
-class Engine(LocalReplicator):
-    """One member, which can stand for a cluster that has older ones."""
-
-    version = COMMAND_VERSION
-
-    def status(self):
-        return replace(super().status(), command_version=self.version)
-
-
-class Cluster:
-    def __init__(self, name, clock):
-        self.address = f"{name}:7600"
-        self.clock = clock
-        self.is_up = True
-
-    async def open(self, backup=None):
-        member = MemberConfig("n1", "us", "", grpc_address=self.address)
-        self.engine = Engine(member, machine=STORE, limits=LIMITS, clock=self.clock)
-        if backup:
-            self.engine._replica.replace(snapshot.load(msgpack.unpackb(backup)))
-        self.node = Node(
-            name="n1",
-            region="us",
-            replicator=self.engine,
-            clock=self.clock,
-            ids=RandomIds(),
-            limits=LIMITS,
-            observer=SilentObserver(),
-        )
+    def connect(self):
         self.service = MetadataService(self.node)
         self.admin_rpcs = shard_service.rpcs(lambda: self.node, 30)
-        await self.node.open()
-        await self.node.keep_house()
-        return self
-
-    @property
-    def state(self):
-        return self.engine.state.state
-
-    def backup(self):
-        return msgpack.packb(list(snapshot.rows(self.state)))
-
-    async def restore(self, backup):
-        await self.node.close()
-        await advance(1)
-        await self.open(backup)
-
-    def restart(self):
-        """Continues with only what a snapshot keeps."""
-        loaded = snapshot.load(msgpack.unpackb(self.backup()))
-        assert snapshot.digest(loaded.state) == snapshot.digest(self.state)
-        assert invariants.check_basic(self.state) == []
-        self.engine._replica.replace(loaded)
-
-    async def run_out_of_memory(self):
-        self.engine.state_bytes_max = 1
-        await advance(1)
-        self.engine.state_bytes_max = LIMITS.state_bytes_max
 
     def served(self, **fields):
         deadline_s = self.clock.monotonic_s() + 30
@@ -213,7 +146,8 @@ class World:
         return ShardAdmin(lambda address: Link(self, address), self.home.address)
 
     async def start(self, name):
-        self.clusters[name] = await Cluster(name, self.clock).open()
+        self.clusters[name] = Cluster(self.clock, f"{name}:7600")
+        await self.clusters[name].start()
         await advance(0.01)
         return self.clusters[name]
 
@@ -241,10 +175,5 @@ class World:
         return events
 
     async def jump(self, seconds):
-        """Skips time in steps, so that what expires in one is forgotten in the next."""
         await advance(1)
-        step = 11 * MINUTE
-        while seconds > 0:
-            self.clock.skipped_s += min(step, seconds)
-            seconds, step = seconds - step, min(6 * step, DAY - 5)
-            await advance(1)
+        await self.clock.jump(seconds)

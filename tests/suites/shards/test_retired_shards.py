@@ -7,7 +7,7 @@ import random
 
 import msgpack
 import pytest
-from shard_world import DAY, HOUR, MINUTE
+from support.cluster import DAY, HOUR, MINUTE
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors

@@ -7,7 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from shard_world import HOUR, Link
+from shard_world import Link
+from support.cluster import HOUR
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors

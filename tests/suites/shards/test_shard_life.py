@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import pytest
-from shard_world import HOUR, MINUTE, World
+from shard_world import World
+from support.cluster import HOUR, MINUTE
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import hand_over

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from support.cluster import HOUR
 from visibility_deployment import RULES, Deployment, released
-from visibility_world import HOUR
 
 from chaos.benches.virtual_time import run_virtual
 from rendezvous_raft.context import RendezvousContext, Session, prepare_switch

@@ -20,7 +20,8 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from visibility_world import DAY, HOUR, MINUTE, World, outcome, sent
+from support.cluster import DAY, HOUR, MINUTE
+from visibility_world import World, outcome, sent
 
 from chaos.benches.virtual_time import VirtualLoop, advance
 from rendezvous_raft import RequestExpired, RequestNotFound

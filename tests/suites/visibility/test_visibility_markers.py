@@ -23,8 +23,8 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from support.cluster import DAY, HOUR, MINUTE
 from visibility_deployment import RULES, Deployment, Work, released
-from visibility_world import DAY, HOUR, MINUTE
 
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from visibility_world import DAY, within
+from support.cluster import DAY
+from visibility_world import within
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import AsyncClient, InvalidArgument, UnannouncedName, Unavailable, UnknownName

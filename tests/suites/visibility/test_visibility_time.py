@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from visibility_world import DAY, HOUR, MINUTE, outcome, sent, within
+from support.cluster import DAY, HOUR, MINUTE
+from visibility_world import outcome, sent, within
 
 from chaos.benches.virtual_time import advance, now_s
 from rendezvous_raft import ScopeDescription, Status

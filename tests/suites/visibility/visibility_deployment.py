@@ -11,7 +11,8 @@ import itertools
 import re
 from dataclasses import dataclass, field
 
-from visibility_world import DAY, Transport, World
+from support.cluster import DAY
+from visibility_world import Transport, World
 
 from chaos.benches.fake_clock import WALL_BEGIN_MS
 from rendezvous_raft import RendezvousError, Unavailable

@@ -5,52 +5,23 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from dataclasses import replace
 from functools import partial
 
-import msgpack
+from support.cluster import JumpingClock, VirtualCluster
 
-from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import AsyncClient, RendezvousContext, RendezvousError
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import Session, use_session
-from rendezvous_raft.core import invariants, snapshot
 from rendezvous_raft.monitor import close_visible_branches
-from rendezvous_raft.node.node import Node
-from rendezvous_raft.node.ports import SilentObserver
-from rendezvous_raft.node.system import RandomIds
-from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.replication.local import LocalReplicator
-from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.testing.connections import ENDPOINT, ONCE
 from rendezvous_raft.tracking.waits import WaitBeforeRead
-
-MINUTE, HOUR, DAY = 60, 3_600, 86_400
-LIMITS = NodeLimits(pulse_elapsed_ms_max=DAY * 1000, entry_pace_ms_max=0)
-
-
-class JumpingClock(LoopClock):
-    skipped_s = 0
-
-    def monotonic_s(self):
-        return super().monotonic_s() + self.skipped_s
-
-
-class Engine(LocalReplicator):
-    """One member, which can stand for a cluster that has older ones."""
-
-    version = COMMAND_VERSION
-
-    def status(self):
-        return replace(super().status(), command_version=self.version)
 
 
 class ServedCall:
@@ -101,11 +72,11 @@ class Transport:
             await asyncio.gather(serving, return_exceptions=True)
 
 
-class World:
+class World(VirtualCluster):
     """Services write to a primary, and read from its replica in the region `us`."""
 
     def __init__(self):
-        self.clock = JumpingClock()
+        super().__init__(JumpingClock())
         self.chance = random.Random(0).randbytes
         self.in_transit = []
         self.arrived = set()
@@ -115,7 +86,7 @@ class World:
         self.us = self.client()
 
     async def open(self, version=COMMAND_VERSION, services=("shop",)):
-        await self._start_node(version, None)
+        await self.start(version=version)
         for service in services:
             self.start_monitor(service)
         await advance(2.5)
@@ -125,30 +96,10 @@ class World:
         await self.stop_monitors()
         await self.node.close()
 
-    async def _start_node(self, version, machine):
-        self.engine = Engine(
-            MemberConfig("n1", "us", ""), machine=STORE, limits=LIMITS, clock=self.clock
-        )
-        self.engine.version = version
-        if machine:
-            self.engine._replica.replace(machine)
-        self.node = Node(
-            name="n1",
-            region="us",
-            replicator=self.engine,
-            clock=self.clock,
-            ids=RandomIds(),
-            limits=LIMITS,
-            observer=SilentObserver(),
-        )
+    def connect(self):
         self.reporter = FailureReporter(status=self.node.status, logger=None)
         self.rpcs = metadata_service.rpcs(self.node, reporter=self.reporter, drain=DrainSignal())
         self.rpcs |= admin_service.rpcs(self.node, self.node, None, version="")
-        await self.node.open()
-
-    @property
-    def state(self):
-        return self.engine.state.state
 
     def client(self, region="us", *, strict_names=False, clock_s=0):
         client = AsyncClient(ENDPOINT, region=region, retry=ONCE)
@@ -195,34 +146,14 @@ class World:
         await advance(1)
 
     async def jump(self, seconds):
-        """Skips time in steps, so that what expires in one is forgotten in the next."""
-        step = 11 * MINUTE
-        while seconds > 0:
-            self.clock.skipped_s += min(step, seconds)
-            seconds, step = seconds - step, min(6 * step, DAY - 5)
-            await advance(1)
-
-    async def run_out_of_memory(self):
-        self.engine.state_bytes_max = 1
-        await advance(1)
-        self.engine.state_bytes_max = LIMITS.state_bytes_max
-
-    def backup(self):
-        return msgpack.packb(list(snapshot.rows(self.state)))
+        await self.clock.jump(seconds)
 
     async def install_snapshot(self):
-        loaded = snapshot.load(msgpack.unpackb(self.backup()))
-        assert snapshot.digest(loaded.state) == snapshot.digest(self.state)
-        assert loaded.state.size_bytes == self.state.size_bytes
-        assert invariants.check_basic(self.state) == []
-        self.engine._replica.replace(loaded)
+        self.restart()
         await advance(3)
 
     async def replace_cluster(self, backup=None):
-        await self.node.close()
-        await advance(1)
-        machine = backup and snapshot.load(msgpack.unpackb(backup))
-        await self._start_node(self.engine.version, machine)
+        await self.restore(backup)
         await advance(5)
 
     async def read(self, session, service="shop", timeout=2):
