@@ -52,6 +52,9 @@ def pytest_configure(config: pytest.Config) -> None:
     from rendezvous_raft.server import descriptors
 
     descriptors.set_limit()  # Nodes run in this process, and macOS allows only 256 by default.
+    # Hypothesis looks for the owner of its random generator with `gc.get_referrers`. On Python
+    # 3.14, `gc.freeze()` in `pytest_collection_finish` hides that owner, and the warning is false.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     option = config.option
     if hasattr(config, "workerinput"):
         return  # the controller has decided
