@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from asyncio import _get_running_loop, _set_running_loop
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field, replace
@@ -51,12 +52,29 @@ Term = tuple[int, str | None]
 """A term and the vote in it."""
 
 
+class _FutureOfAThread(Future[Any]):
+    """Reports its result to the event loop in the next iteration, as the future of a thread does.
+
+    Python 3.14 passes a result on at once if the loop's own thread reports it. A task would then
+    run through all its calls of the executor, and no other task could run between them.
+    """
+
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        """Calls `fn` as if from a thread without an event loop."""
+        loop = _get_running_loop()
+        _set_running_loop(None)
+        try:
+            super().add_done_callback(fn)
+        finally:
+            _set_running_loop(loop)
+
+
 class InlineExecutor(Executor):
     """Runs each call at once, without a thread, so that a run can be repeated exactly."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """See `Executor`."""
-        future: Future[Any] = Future()
+        future = _FutureOfAThread()
         self.complete(future, lambda: fn(*args, **kwargs))
         return future
 

@@ -264,8 +264,8 @@ def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
     """Freezes what is left after a collection of the young generation.
 
     Everything older is frozen already, so the young generation is all there is. One collection in
-    eleven also covers an older generation; its survivors are frozen after the next one. Python 3.14
-    collects in increments and never the young generation alone, so there this does nothing.
+    eleven also covers an older generation; its survivors are frozen after the next one. Python
+    3.14.0 to 3.14.4 never collect the young generation alone, so there this does nothing.
     """
     if phase == "stop" and info["generation"] == _YOUNG:
         gc.freeze()
