@@ -147,7 +147,8 @@ async def test_a_peer_that_has_moved_is_dialed_at_its_new_address(
         await b.links.close()
         async with opened(moved):
             a.links.set_peers({"b": (f"127.0.0.1:{ports['c']}",)})
-            await until(lambda: a.links.is_open(NodeName("b")), "a link to the new address")
+            # `is_open` may still be true for the old link.
+            await until(lambda: a.connected == ["b", "b"], "a link to the new address")
             a.send("b", read_id=4)
             await until(lambda: moved.received == [("a", {**READ, "read_id": 4})], "a message")
 
