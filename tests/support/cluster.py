@@ -91,7 +91,7 @@ class VirtualCluster:
         self.clock = clock
         self.address = address
 
-    async def start(self, backup=None, version=COMMAND_VERSION):
+    async def start_node(self, backup=None, version=COMMAND_VERSION):
         """Starts a new node, which is empty or has the state of a backup."""
         member = MemberConfig("n1", "us", "", grpc_address=self.address)
         self.engine = _Engine(member, machine=STORE, limits=JUMPING_LIMITS, clock=self.clock)
@@ -116,7 +116,7 @@ class VirtualCluster:
         """Replaces the node by one with the state of a backup, or by an empty one for `None`."""
         await self.node.close()
         await advance(1)
-        await self.start(backup, self.engine.version)
+        await self.start_node(backup, self.engine.version)
 
     def restart(self):
         """Continues with only what a snapshot keeps."""

@@ -25,8 +25,8 @@ class Cluster(VirtualCluster):
 
     is_up = True
 
-    async def start(self, *arguments):
-        await super().start(*arguments)
+    async def start_node(self, *arguments):
+        await super().start_node(*arguments)
         await self.node.keep_house()
 
     def connect(self):
@@ -147,7 +147,7 @@ class World:
 
     async def start(self, name):
         self.clusters[name] = Cluster(self.clock, f"{name}:7600")
-        await self.clusters[name].start()
+        await self.clusters[name].start_node()
         await advance(0.01)
         return self.clusters[name]
 

@@ -86,7 +86,7 @@ class World(VirtualCluster):
         self.us = self.client()
 
     async def open(self, version=COMMAND_VERSION, services=("shop",)):
-        await self.start(version=version)
+        await self.start_node(version=version)
         for service in services:
             self.start_monitor(service)
         await advance(2.5)
