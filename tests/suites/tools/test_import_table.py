@@ -30,7 +30,7 @@ PAGE = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text(encoding="utf-8
         ("client.sync", "rendezvous_raft.tls.authority", False),
         ("context", "json", True),
         ("context", "grpc", False),
-        ("cli.demo", "rendezvous_raft.lab.trial", True),
+        ("cli.demo", "rendezvous_raft.lab.trial", False),
         ("cli.demo", "rendezvous_raft.testing", False),
         ("unlisted", "json", False),
     ],
