@@ -14,7 +14,8 @@ releases=/opt/rendezvous-releases
 if [ ! -e "$releases/$release/complete" ]; then
   rm -rf "${releases:?}/$release"
   mkdir -p "$releases"
-  python=$(command -v python3.11 || command -v python3.12 || command -v python3.13 || echo python3)
+  python=$(command -v python3.11 || command -v python3.12 || command -v python3.13 \
+    || command -v python3.14 || echo python3)
   "$python" -m venv "$releases/$release"
   pins=()
   [ ! -e "$work/constraints.txt" ] || pins=(--constraint "$work/constraints.txt")
