@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import json
 import os
+import shlex
 import socket
 import sys
 import time
@@ -24,11 +24,17 @@ from rendezvous_raft.devcluster.node_process import (
     fetch_status,
 )
 from rendezvous_raft.interceptor.application import CANNOT_START, located, reserve_port
+from rendezvous_raft.interceptor.settings import ReplicaConfig
+from rendezvous_raft.settings.toml import toml_lines
 
 HOST = "127.0.0.1"
 START_S_MAX = 3_600.0
 """Only a bound: a replica gives up on its application after `app_start_timeout_s`."""
 _CONFIG = "replica.toml"
+_CHOSEN_BY_DEV = (
+    *("name", "region", "members", "join", "app_address", "app_port"),
+    *("listen_address", "grpc_address", "http_address", "http_tls", "raft_address"),
+)
 
 
 class Unusable(OSError):
@@ -114,6 +120,16 @@ class DevReplicas:
         await self.replicas[-1].process.start()
         return member
 
+    async def condition_of(self, replica: DevReplica, *, forwards_to: str | None) -> str:
+        """Returns whether a replica serves, or why not, in words that follow its name."""
+        is_ready, page = await fetch_readiness(replica.http_address)
+        if not (replica.process.running or "[+]" in page):
+            again = ("rendezvous", "replicate", "-c", str(replica.config_file), "--")
+            return f"has exited. To restart it: {shlex.join((*again, *self.command))}"
+        if not is_ready:
+            return f"is out of service: {failed_checks(page)}"
+        return f"differs, and forwards its clients to {forwards_to}" if forwards_to else "serves"
+
     def _claim_directory(self) -> None:
         """Locks the directory, and checks that a cluster in it has the requested size."""
         directory, other = self._directory, "choose another --data-dir"
@@ -168,8 +184,7 @@ class DevReplicas:
             "listen_address": address,
             "members": members,
         }
-        lines = (f"{name} = {_toml(value)}\n" for name, value in settings.items())
-        config_file.write_text("".join(lines), encoding="utf-8")
+        config_file.write_text(toml_lines(settings), encoding="utf-8")
         program = (sys.executable, "-m", "rendezvous_raft", "replicate", "-c", str(config_file))
         process = NodeProcess(
             name=member["name"],
@@ -206,6 +221,16 @@ class DevReplicas:
         await asyncio.gather(*(replica.process.stop() for replica in self.replicas))
 
 
+def shared_settings(settings: ReplicaConfig) -> dict[str, object]:
+    """Returns the settings for `DevReplicas`. Raises `ValueError` for those that it chooses."""
+    given = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+    if chosen := [name for name in _CHOSEN_BY_DEV if name in given]:
+        raise ValueError(f"--dev chooses {', '.join(chosen)} itself")
+    if settings.app_template:
+        given["app_template"] = str(settings.app_template.absolute())
+    return {"check_late_writes": True, **given}
+
+
 def failed_checks(page: str) -> str:
     """Returns the failed checks of a `/readyz` page in one line, or a text without any as it is."""
     return (
@@ -214,11 +239,3 @@ def failed_checks(page: str) -> str:
         )
         or page
     )
-
-
-def _toml(value: object) -> str:
-    if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{key} = {_toml(inner)}" for key, inner in value.items()) + " }"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_toml, value)) + "]"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
