@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
-
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 from fake_cluster import MOMENT, FakeCluster, Invoke, description
+from support import command_line
 
-from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.session import Session
 from rendezvous_raft.client import results
 from rendezvous_raft.errors import RequestNotFound
@@ -50,16 +48,7 @@ def invoke(cluster: FakeCluster) -> Invoke:
         line: str, *more: str, env: dict[str, str] | None = None, answer: str = ""
     ) -> Result:
         session = Session(new_client=cluster.connect)
-        arguments = [*shlex.split(line), *more]
-        return CliRunner().invoke(
-            app,
-            arguments,
-            obj=session,
-            env=env,
-            prog_name="rendezvous",
-            catch_exceptions=False,
-            input=answer,
-        )
+        return command_line.invoke(line, *more, env=env, answer=answer, session=session)
 
     return invoke
 

@@ -55,8 +55,10 @@ PROGRAM = textwrap.dedent(
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.parametrize("before", ["used", "fresh"])
 async def test_the_child_of_a_fork_connects_anew(node: FakeNode, kind: str, before: str) -> None:
+    # Python 3.12 and later warn of every fork in a process with threads.
+    quiet = "-Wignore:This process:DeprecationWarning"
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", PROGRAM, node.address, kind, before,
+        sys.executable, quiet, "-c", PROGRAM, node.address, kind, before,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
     )  # fmt: skip
     output, _ = await process.communicate()
