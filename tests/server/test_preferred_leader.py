@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import tomllib
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
 import pytest
 from click.testing import CliRunner
+from support.cluster import start_server
+from support.waiting import until
 
 from deploy.aws.cluster import Cluster
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.devcluster.topology import free_ports
-from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.process.lifecycle import Server
 from rendezvous_raft.settings.node import NodeConfig
 
@@ -25,12 +25,6 @@ async def rendezvous(*words: str) -> str:
     result = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
-
-
-async def until(is_true: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not is_true():
-            await asyncio.sleep(0.02)  # tidy: allow sleeping-tests: polls real nodes
 
 
 @pytest.mark.parametrize("source", ["file", "variable", "flag"])
@@ -77,15 +71,12 @@ async def test_the_leadership_returns_after_a_restart(tmp_path: Path) -> None:
                 # The nodes share an event loop. A pause of it must not end the operator's choice.
                 timers={"election_min_ms": 4_000, "election_max_ms": 6_000},
             )
-            server = await build_server(config)
-            await server.start()
-            stack.push_async_callback(server.close, drain_timeout_s=1)
-            return server
+            return await start_server(stack, config, drain_timeout_s=1)
 
         eu, us, ap = [await start(member["name"]) for member in members]
-        await until(lambda: us.node.status().leader == "eu-1")
+        await until(lambda: us.node.status().leader == "eu-1", timeout_s=60)
         await eu.close()
-        await until(lambda: us.node.status().leader not in (None, "eu-1"))
+        await until(lambda: us.node.status().leader not in (None, "eu-1"), timeout_s=60)
         shown = await rendezvous("cluster", "status", "--endpoints", us.grpc_address, "-o", "table")
         assert "preferred leader regions: eu-x, eu\n" in shown
         assert shown.count("names 'eu-x', where no member votes") == 1
@@ -93,7 +84,10 @@ async def test_the_leadership_returns_after_a_restart(tmp_path: Path) -> None:
             assert "names 'eu-x'" in (await answer.json())["preferred_leader_notes"][0]
         leader = str(us.node.status().leader)
         await rendezvous("cluster", "transfer-leader", leader, "--endpoints", us.grpc_address)
-        await until(lambda: any("an operator chose" in str(one.node.status()) for one in (us, ap)))
+        await until(
+            lambda: any("an operator chose" in str(one.node.status()) for one in (us, ap)),
+            timeout_s=60,
+        )
         await start("eu-1")
         await rendezvous("cluster", "transfer-leader", "--endpoints", us.grpc_address)
-        await until(lambda: us.node.status().leader == "eu-1")
+        await until(lambda: us.node.status().leader == "eu-1", timeout_s=60)

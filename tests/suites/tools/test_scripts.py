@@ -1,0 +1,161 @@
+"""The scripts on a machine where nothing is installed yet."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from rendezvous_raft.lab.commands.demo import demo
+
+ROOT = Path(__file__).parents[3]
+TOOLS = ("bash", "cat", "cksum", "dirname", "head", "sed")
+"""The programs that the scripts use before they have a Python."""
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A checkout without an environment, and a folder `bin` without Python."""
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    for name in ("pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / "bin").mkdir()
+    for tool in TOOLS:
+        found = shutil.which(tool)
+        assert found, tool
+        (tmp_path / "bin" / tool).symlink_to(found)
+    return tmp_path
+
+
+def run(checkout: Path, *command: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        command,
+        cwd=checkout,
+        env={"PATH": str(checkout / "bin"), **variables},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize("script", ["demo", "test", "simulate", "chaos", "build_layer"])
+def test_help_installs_nothing(checkout: Path, script: str) -> None:
+    done = run(checkout, "bash", f"scripts/{script}", "--help")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert f"scripts/{script}" in done.stdout
+    assert "set -euo" not in done.stdout
+    assert not (checkout / ".venv").exists()
+
+
+def test_the_help_of_the_demo_names_real_options(checkout: Path) -> None:
+    text = run(checkout, "bash", "scripts/demo", "--help").stdout
+    named = set(re.findall(r"--[a-z-]+", text)) - {"--help"}
+    assert len(named) >= 3
+    assert named <= {option for parameter in demo.params for option in parameter.opts}
+
+
+def test_a_missing_python_is_named(checkout: Path) -> None:
+    done = run(checkout, "bash", "scripts/demo")
+    assert done.returncode == 1
+    assert "found no Python 3.11 or newer" in done.stderr
+
+
+def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
+    python = checkout / "python"
+    python.write_text(
+        '#!/bin/sh\ncase "$*" in\n  --version) echo Python 3.11.2 ;;\n'
+        '  "-c import venv, sys"*) ;;\n  *) exit 1 ;;\nesac\n'
+    )
+    python.chmod(0o755)
+    done = run(checkout, "bash", "scripts/demo", PYTHON=str(python))
+    assert done.returncode == 1
+    assert "neither ensurepip nor pip" in done.stderr
+    assert "python3-venv" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_function_can_import_the_client_from_the_layer(tmp_path: Path) -> None:
+    version = f"{sys.version_info.major}.{sys.version_info.minor}"
+    machine = "arm64" if platform.machine() == "aarch64" else "x86_64"
+    done = subprocess.run(
+        ["bash", "scripts/build_layer", machine, version],
+        cwd=ROOT,
+        env={**os.environ, "PYTHON": sys.executable},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    shutil.unpack_archive(ROOT / done.stdout.strip(), tmp_path)
+    program = "import sys; sys.path.append('python'); import rendezvous_raft.serverless, grpc"
+    subprocess.run([sys.executable, "-I", "-S", "-c", program], cwd=tmp_path, check=True)
+    (bytecode,) = tmp_path.glob("python/rendezvous_raft/__pycache__/serverless.*.pyc")
+    assert bytecode.read_bytes()[4] == 1, "it must be valid whatever the time of its source is"
+
+
+@pytest.mark.parametrize(("version", "glibc"), [("3.11", 26), ("3.12", 34), ("3.10", None)])
+def test_a_layer_needs_no_newer_glibc_than_its_runtime_has(
+    checkout: Path, version: str, glibc: int | None
+) -> None:
+    """Python is a stand-in that prints its arguments, so the script ends after the installation."""
+    (checkout / "bin" / "rm").symlink_to(shutil.which("rm"))
+    python = checkout / "bin" / "python"
+    python.write_text('#!/bin/sh\necho "$@" >&2\n')
+    python.chmod(0o755)
+    done = run(checkout, "bash", "scripts/build_layer", "arm64", version, PYTHON=str(python))
+    asked = [int(minor) for minor in re.findall(r"manylinux_2_(\d+)_aarch64", done.stderr)]
+    assert max(asked, default=None) == glibc
+    assert ("must be 3.11 or newer" in done.stderr) == (glibc is None)
+
+
+@pytest.mark.parametrize(
+    ("line", "steps", "arguments"),
+    [
+        ("", ["small"], "--part=quick"),
+        ("-k core", ["small"], "-k core --part=quick"),
+        ("--slow -x", ["full", "servers"], "-x --part=slow"),
+        ("tests/core", ["full"], "tests/core"),
+        ("core::test_it", ["full"], "ROOT/tests/core::test_it"),
+        ("--quick tests/core", ["small"], "tests/core --part=quick"),
+    ],
+)
+def test_the_arguments_choose_what_is_installed_and_tested(
+    checkout: Path, line: str, steps: list[str], arguments: str
+) -> None:
+    """Called from the folder `tests`. The installations and Python are stand-ins."""
+    (checkout / "tests" / "core").mkdir(parents=True)
+    with (checkout / "scripts" / "_environment.sh").open("a") as script:
+        script.write("environment() { echo full; }\nsmall_environment() { echo small; }\n")
+    (checkout / "scripts" / "install_servers").write_text("#!/bin/sh\necho servers; exit 1\n")
+    (checkout / "bin" / "python").symlink_to(shutil.which("echo"))
+    done = run(checkout, "bash", "-c", f"cd tests && ../scripts/test {line}")
+    *installed, command = done.stdout.splitlines()
+    assert installed == steps
+    assert command.partition(" -rfE ")[2] == arguments.replace("ROOT", str(checkout))
+
+
+def test_each_program_that_cannot_be_installed_gets_one_line(checkout: Path) -> None:
+    (checkout / "build" / "datastores" / "bin").mkdir(parents=True)
+    (checkout / "build" / "datastores" / "bin" / "weed").touch(0o755)
+    done = run(checkout, "bash", "scripts/install_servers")
+    assert done.returncode == 1
+    missing = re.findall(r"== missing: (.+) \(.+\)", done.stderr)
+    assert len(set(missing)) == len(done.stderr.splitlines())
+    assert {"redis-server", "mongod", "weed"} - set(missing) == {"weed"}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("actionlint") is None, reason="actionlint is not installed")
+def test_the_workflow_is_valid_and_has_every_supported_python() -> None:
+    workflow = ROOT / ".github" / "workflows" / "ci.yml"
+    subprocess.run(["actionlint", workflow], check=True)
+    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    jobs = yaml.safe_load(workflow.read_text())["jobs"].values()
+    assert [job["strategy"]["matrix"]["python"] for job in jobs] == [supported, supported]
