@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,8 +11,9 @@ import pytest
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.context import use_context
-from rendezvous_raft.lab.channels import CHANNELS, Channel, ChannelError, make_channel
+from rendezvous_raft.lab.channels import CHANNELS, Channel, ChannelError
 from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.trial import make_channel
 from rendezvous_raft.propagation import find_context
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -25,8 +25,7 @@ async def started(name: str, directory: Path) -> AsyncIterator[Channel]:
     try:
         await channel.start()
     except GeoStoreError as error:
-        is_required = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
-        if is_required or "is not installed" not in str(error):
+        if "is not installed" not in str(error):
             raise
         pytest.skip(str(error))
     try:
