@@ -16,8 +16,9 @@ from importlinter import Contract, ContractCheck, output
 _PACKAGE = "rendezvous_raft"
 _PAGE = Path(__file__).parent.parent / "ARCHITECTURE.md"
 _NAME = re.compile(r"`([\w.]+)`")
-# "`core`" or "`replication` only in `build.py`"
-_PERMISSION = re.compile(r"`([\w.]+)`(?: only in `(\w+)\.py`)?")
+# "`core`", or "`core` only in `store.py` and `codec.py`"
+_PERMISSION = re.compile(r"`([\w.]+)`((?:(?: only in| and) `\w+\.py`)*)")
+_SHARED = re.compile(r"Every package may also import (.*) and the standard library")
 
 
 class ImportTable(Contract):
@@ -56,7 +57,7 @@ def _read_rows(page: str) -> dict[str, str]:
     table = page.split("| package | contents | may import |\n")[1].split("\n\n", maxsplit=1)[0]
     cells = [line.strip("|").split("|") for line in table.splitlines()[1:]]
     rows: dict[str, str] = {}
-    shared = f"{cells[0][0]}, {cells[1][0]}"
+    (shared,) = _SHARED.findall(page)
     for packages, _, allowed in cells:
         above = ", ".join(f"`{name}`" for name in rows)
         for package in _NAME.findall(packages):
@@ -72,7 +73,8 @@ def _allows(row: str, *, module: str, imported: str) -> bool:
     if not imported.startswith(f"{_PACKAGE}.") and "libraries" in row:
         return True
     name = imported.removeprefix(f"{_PACKAGE}.")
+    file = f"`{module.split('.', 2)[-1]}.py`"
     return any(
-        f"{name}.".startswith(f"{allowed}.") and only_in in ("", module.split(".", 2)[-1])
+        f"{name}.".startswith(f"{allowed}.") and (not only_in or file in only_in)
         for allowed, only_in in _PERMISSION.findall(row)
     )

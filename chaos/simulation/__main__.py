@@ -177,7 +177,7 @@ def _print(summary: Summary) -> None:
         _print_failure(console, failure)
     if not summary.failures:
         # Rule of three: the upper bound after zero failures in that many trials.
-        bound = 3 / max(summary.seeds, 1)
+        bound = 3 / max(summary.seeds, 3)
         console.print(
             f"no violation: with 95 % confidence, at most {bound:.2g} of all seeds have one"
         )

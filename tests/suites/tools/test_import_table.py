@@ -26,6 +26,8 @@ PAGE = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text(encoding="utf-8
         ("server.build", "rendezvous_raft.replication.local", True),
         ("server.http", "rendezvous_raft.replication.local", False),
         ("server.http", "rendezvous_raft", False),
+        ("replication.codec", "rendezvous_raft.core.commands", True),
+        ("replication.local", "rendezvous_raft.core.commands", False),
         ("client.sync", "requests", False),
         ("client.sync", "rendezvous_raft.tls.authority", False),
         ("context", "json", True),
