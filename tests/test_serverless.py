@@ -284,8 +284,8 @@ def test_a_cold_start_loads_only_the_client() -> None:
     assert len(own) <= MODULES_MAX
     parts = {name.split(".")[1] for name in own if "." in name}
     assert parts <= {
-        "_proto", "client", "context", "errors", "limits", "propagation", "serverless",
-        "tracking", "inputs", "types", "urls",
+        "_proto", "client", "context", "errors", "propagation", "protocol", "serverless",
+        "settings", "tracking", "types",
     }  # fmt: skip
 
 

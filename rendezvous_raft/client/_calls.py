@@ -1,169 +1,73 @@
-"""What the clients send: the gRPC methods, and a call on its way through several attempts.
+"""A call on its way through several attempts, and what its outcome means for the context.
 
-Both clients share this module, and nothing in it does I/O. The functions at the end check the
-arguments of the public methods, fill in what the current context knows, and build the parts of
-messages that several calls have in common.
+Both clients and the registrations of the background share this module. Nothing in it does I/O.
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+import math
+import time
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Generic
 
-from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
-from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
-from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _answers, evidence, results
-from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client._policy import ANY, Attempt, CallKind
-from rendezvous_raft.client.arguments import BranchSpec, OnMissing, OnTimeout, Seconds
-from rendezvous_raft.client.checks import check_policy, check_seconds
-from rendezvous_raft.context import (
-    LOST,
-    REVISION_MAX,
-    Session,
-    check_cluster_identity,
-    current_session,
-    process_uses_contexts,
+from rendezvous_raft.client import evidence, results
+from rendezvous_raft.client._messages import AnswerT, Method, ResultT, check_size, set_duration
+from rendezvous_raft.client._policy import ANY, Attempt, Outcome, Retries
+from rendezvous_raft.client.arguments import (
+    AttemptEnded,
+    AttemptStarted,
+    Hooks,
+    OnMissing,
+    OnTimeout,
+    check_names,
+    check_policy,
 )
-from rendezvous_raft.errors import (
-    DeadlineExceeded,
-    InvalidArgument,
-    LimitExceeded,
-    RendezvousError,
-    VisibilityUnknown,
-)
-from rendezvous_raft.protocol.limits import (
-    GRPC_MESSAGE_BYTES_MAX,
-    REQUIRED_BRANCHES_MAX,
-    NodeLimits,
-)
-from rendezvous_raft.settings.inputs import parse_bool
-from rendezvous_raft.types import Consistency, Status, WaitOutcome, identity_text
+from rendezvous_raft.context import LOST, Session, current_session
+from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
+from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX, NodeLimits
+from rendezvous_raft.types import WaitOutcome, identity_text
 
 if TYPE_CHECKING:
-    from rendezvous_raft.tls.client_files import ClientTlsFiles
+    from rendezvous_raft.client._shards import Router
 
 WAIT_S_MAX = NodeLimits().wait_timeout_ms_max / 1_000
 """Timeout of a wait for which the caller gives none."""
 WAIT_PART_S_MIN = 0.1
 """Shortest timeout of a later call, if a wait needs several."""
-WAIT_MARGIN_S_MIN = 1.0
-WAIT_MARGIN_S_MAX = 5.0
-
-REQUEST_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX - 128
-"""Largest request message. The difference leaves room for the timeouts, which are set later, and
-for the `ExecuteRequest` that may wrap the message. gRPC would answer a larger message by breaking
-the stream, and with it every other write on that stream."""
-
-AnswerT = TypeVar("AnswerT", bound=Message)
-ResultT = TypeVar("ResultT")
 
 
-@dataclass(frozen=True, slots=True)
-class Method(Generic[AnswerT, ResultT]):
-    """A gRPC method: where to send the request, and how to read the answer."""
+class Routes:
+    """The configured endpoints of a client, and a router from the first map of shards on.
 
-    service: str
-    name: str
-    answer: type[AnswerT]
-    convert: Callable[[AnswerT], ResultT]
-    """Turns the answer into the value that the client returns."""
-    kind: CallKind
-    execute_field: str = ""
-    """Name of the call in `ExecuteItem` and `ExecuteResult`. Empty: it cannot share a stream."""
-    is_write: bool = False
-    """Whether `kind` is `WRITE`. Reading a member from its enum is slow in Python 3.11."""
+    So a process that uses a single cluster never loads the code for shards.
+    """
 
-    @property
-    def path(self) -> str:
-        """The HTTP/2 path of the method."""
-        return f"/rendezvous.v1.{self.service}/{self.name}"
+    def __init__(self, home: Retries, region: str) -> None:
+        self.home = home
+        self.router: Router | None = None
+        self._region = region
 
+    def sharded(self) -> Router:
+        """Returns the router, which the first call creates."""
+        if self.router is None:
+            from rendezvous_raft.client._shards import Router  # noqa: PLC0415 - rarely needed
 
-def _read(
-    name: str, answer: type[AnswerT], convert: Callable[[AnswerT], ResultT], execute_field: str = ""
-) -> Method[AnswerT, ResultT]:
-    return Method("MetadataService", name, answer, convert, CallKind.READ, execute_field)
+            self.router = Router(self.home.endpoints.names, self._region, self._retries_for)
+        return self.router
 
+    def reported(self, endpoint: str, message: bytes) -> None:
+        """See `Router.reported`."""
+        if message or self.router is not None:
+            self.sharded().reported(endpoint, message)
 
-def _write(
-    name: str, answer: type[AnswerT], convert: Callable[[AnswerT], ResultT], execute_field: str
-) -> Method[AnswerT, ResultT]:
-    return Method(
-        "MetadataService", name, answer, convert, CallKind.WRITE, execute_field, is_write=True
-    )
-
-
-def _admin(
-    name: str,
-    answer: type[AnswerT],
-    convert: Callable[[AnswerT], ResultT],
-    kind: CallKind = CallKind.NON_IDEMPOTENT,
-) -> Method[AnswerT, ResultT]:
-    return Method("AdminService", name, answer, convert, kind)
-
-
-REGISTER_REQUEST = _write(
-    "RegisterRequest", pb.RegisterRequestResponse, _answers.registered_request, "register_request"
-)
-REGISTER_BRANCH = _write(
-    "RegisterBranch", pb.RegisterBranchResponse, _answers.registered_branch, "register_branch"
-)
-REGISTER_BRANCHES = _write(
-    "RegisterBranches",
-    pb.RegisterBranchesResponse,
-    _answers.registered_branches,
-    "register_branches",
-)
-CLOSE_BRANCH = _write("CloseBranch", pb.CloseBranchResponse, _answers.closed_branch, "close_branch")
-CLOSE_BRANCHES = _write(
-    "CloseBranches", pb.CloseBranchesResponse, _answers.closed_branches, "close_branches"
-)
-EXECUTE_PATH = "/rendezvous.v1.MetadataService/Execute"
-"""The stream on which writes, waits and checks travel together."""
-
-WAIT_REQUEST = _read("WaitRequest", pb.WaitRequestResponse, _answers.waited, "wait_request")
-CHECK_REQUEST = _read("CheckRequest", pb.CheckRequestResponse, _answers.checked, "check_request")
-CHECK_BY_REGIONS = _read(
-    "CheckRequestByRegions", pb.CheckRequestByRegionsResponse, _answers.checked_by_regions
-)
-FETCH_DEPENDENCIES = _read("FetchDependencies", pb.FetchDependenciesResponse, _answers.dependencies)
-DESCRIBE_REQUEST = _read("DescribeRequest", pb.DescribeRequestResponse, _answers.described)
-LIST_REQUESTS = _read("ListRequests", pb.ListRequestsResponse, _answers.listed)
-SUBSCRIBE = _read("Subscribe", pb.SubscribeResponse, _answers.subscription_events)
-WATCH_REQUEST = _read("WatchRequest", pb.WatchRequestResponse, _answers.watched)
-
-CLUSTER_STATUS = _admin(
-    "GetClusterStatus", admin.GetClusterStatusResponse, _answers.cluster, CallKind.READ
-)
-DIGEST = _admin("GetDigest", admin.GetDigestResponse, _answers.digest, CallKind.READ)
-TAKE_SNAPSHOT = _admin("TakeSnapshot", admin.TakeSnapshotResponse, _answers.snapshot)
-SAVE_SNAPSHOT = _admin(
-    "SaveSnapshot", admin.SaveSnapshotResponse, _answers.snapshot_part, CallKind.READ
-)
-TRANSFER_LEADERSHIP = _admin(
-    "TransferLeadership", admin.TransferLeadershipResponse, _answers.successor
-)
-INIT_CLUSTER = _admin("InitCluster", admin.InitClusterResponse, _answers.founded)
-LIST_SERVICES = _admin("ListServices", admin.ListServicesResponse, lambda page: page, CallKind.READ)
-SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answer, CallKind.READ)
-BRANCH_USES = _admin(
-    "CountBranchUses", admin.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
-)
-CONSOLE_VIEW = _admin(
-    "GetConsoleView", admin.GetConsoleViewResponse, lambda answer: answer, CallKind.READ
-)
-FORGET_SERVICE = _admin(
-    "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
-)
-ADD_MEMBER = _admin("AddMember", admin.AddMemberResponse, _answers.nothing)
-REMOVE_MEMBER = _admin("RemoveMember", admin.RemoveMemberResponse, _answers.nothing)
+    def _retries_for(self, endpoints: Sequence[str]) -> Retries:
+        home = self.home
+        if self.router is None:
+            return home  # the router asks for its home shard first
+        return Retries(endpoints, home.policy, chance=home.chance)
 
 
 @dataclass(slots=True)
@@ -193,7 +97,12 @@ class Call(Generic[AnswerT, ResultT]):
     shard: str | None = None
     """Where the call goes. None: where the request says, or to the only cluster."""
     size_bytes: int = 0
+    sent_at: float = 0.0
+    """The monotonic time before which the current attempt has not begun."""
     _started_at: float = 0.0
+    _retries: Retries = field(init=False)
+    _plan: Generator[Attempt, Outcome, None] | None = None
+    """Yields the further attempts. A call whose first attempt succeeds has none."""
 
     def __post_init__(self) -> None:
         self.size_bytes = check_size(self.request)
@@ -203,13 +112,55 @@ class Call(Generic[AnswerT, ResultT]):
         """How long the node may hold back its answer on purpose. None: it answers at once."""
         return self.await_registration_s if self.wait_s is None else self.wait_s
 
-    def start(self, now: float) -> float | None:
-        """Notes the start of the call; returns the time until which the node may hold it back."""
+    def start(self, routes: Routes) -> Attempt:
+        """Notes the start of the call, and returns its first attempt."""
         if self.session is not None and self.registers:
             self.session.begin(self.registers)
-        self._started_at = now
+        retries, router = routes.home, routes.router
+        if router is not None and router.map.version:
+            if self.shard is None:
+                self.shard = router.shard_for(self.request)
+            retries = router.retries_of(self.shard)
+        self._retries = retries
+        self._started_at = self.sent_at = now = time.monotonic()
+        return retries.first(self.method.kind, now, now + self.timeout_s, self._blocked_until())
+
+    def retry(self, failed: Attempt, error: RendezvousError, *, is_closed: bool) -> Attempt:
+        """Returns the attempt that follows a failed one. A closed client allows none.
+
+        Raises:
+            RendezvousError: The retry policy gives up.
+        """
+        if self._plan is None:
+            self._plan = self._retries.attempts(
+                self.method.kind,
+                now=self._started_at,
+                deadline=self._started_at + self.timeout_s,
+                blocked_until=self._blocked_until(),
+                first=failed,
+            )
+            next(self._plan)
+        now = math.inf if is_closed else time.monotonic()
+        attempt = self._plan.send(Outcome(error, now))
+        self.sent_at = now + attempt.pause_s
+        return attempt
+
+    def answered(self, attempt: Attempt) -> None:
+        """Tells the retry policy that an attempt has succeeded."""
+        self._retries.succeeded(self.method.kind, attempt)
+
+    def report(self, attempt: Attempt, hooks: Hooks) -> Callable[[RendezvousError | None], None]:
+        """Reports the start of an attempt to the hooks. Returns a function that reports its end."""
+        facts = self.method.name, attempt.endpoint, attempt.number
+        hooks.attempt_started(AttemptStarted(*facts))
+        started_at = time.monotonic()
+        return lambda error: hooks.attempt_ended(
+            AttemptEnded(*facts, time.monotonic() - started_at, error)
+        )
+
+    def _blocked_until(self) -> float | None:
         blocking_s = self.blocking_s
-        return None if blocking_s is None else now + blocking_s
+        return None if blocking_s is None else self._started_at + blocking_s
 
     def prepare(self, attempt: Attempt, now: float) -> float:
         """Writes the remaining times into the request; returns the attempt's timeout in seconds."""
@@ -217,11 +168,11 @@ class Call(Generic[AnswerT, ResultT]):
         elapsed_s = 0.0 if attempt.number == 1 else now - self._started_at
         if self.await_registration_s is not None:
             left_s = max(0.0, self.await_registration_s - elapsed_s)
-            _set_duration(self.request, "await_registration", left_s)
+            set_duration(self.request, "await_registration", left_s)
         if self.wait_s is not None:
             left_s = self.wait_s - elapsed_s
             # The wait timed out without an answer, so ask another node for the final state.
-            _set_duration(self.request, "timeout", left_s if left_s > 0 else attempt_s / 2)
+            set_duration(self.request, "timeout", left_s if left_s > 0 else attempt_s / 2)
         return attempt_s
 
     def succeed(self, answer: AnswerT) -> ResultT:
@@ -295,59 +246,6 @@ def _proven_by_read(revision: int) -> int:
     return revision if is_known else 0
 
 
-def find_request(request_id: str | None) -> tuple[str, Session | None]:
-    """Returns the request of a call, and the current context if it belongs to that request.
-
-    Raises:
-        InvalidArgument: There is neither an argument nor a context. The client never makes up a new
-            request here: its branches would belong to a request that nobody waits for.
-    """
-    session = current_session()
-    if session is not None and (request_id is None or request_id == session.request_id):
-        return session.request_id, session
-    if request_id is None:
-        raise InvalidArgument.for_field(
-            "request_id",
-            "missing: this call belongs to no request. If it handles a message, its sender sent no"
-            " rendezvous-context header, or nothing has read the header (`use_context`). If it runs"
-            " in a thread pool, start the function with `bind_context`. To begin a new request, use"
-            " `client.request()`",
-        )
-    return checked_id("request_id", request_id), None
-
-
-def find_or_start_request(
-    request_id: str | None, new_id: Callable[[], str]
-) -> tuple[str, Session | None]:
-    """Returns the request of a registration, like `find_request`.
-
-    A process that has never used a context cannot have lost one. It passes request ids by hand, so
-    a registration without an id starts a request there.
-    """
-    if request_id is None and not process_uses_contexts():
-        warnings.warn(
-            "this registration belongs to no request, so it starts a new one. Pass `request_id`, or"
-            " call it within `client.request()`. Once the process uses a context, the same call"
-            " raises InvalidArgument",
-            FutureWarning,
-            stacklevel=3,
-        )
-        return new_id(), None
-    return find_request(request_id)
-
-
-def checked_id(name: str, value: str) -> str:
-    """Returns an id that the caller gave.
-
-    Raises:
-        InvalidArgument: It is empty. On the wire that means "generate one", but the caller has
-            probably lost the id.
-    """
-    if not value:
-        raise InvalidArgument.for_field(name, "must not be empty; pass None if you have no id")
-    return value
-
-
 def missing_context(request_id: str | None, on_missing: OnMissing) -> results.WaitResult | None:
     """Returns the result of a wait without a context if the caller accepts that, else None.
 
@@ -381,63 +279,6 @@ def not_visible(services: Sequence[str], result: results.WaitResult) -> Deadline
         f" {result.blocked_for:.1f} s. Still open: {open_ids or 'a branch that is not registered'}",
         details={"evidence": evidence.Reason.TIMEOUT.value},
     )
-
-
-def switch_from(environ: Mapping[str, str], name: str, *, default: bool) -> bool:
-    """Returns the value of an environment variable that is true or false.
-
-    Raises:
-        InvalidArgument: It is something else.
-    """
-    text = environ.get(name, "").strip()
-    try:
-        return parse_bool(text) if text else default
-    except ValueError as error:
-        raise InvalidArgument.for_field(name, str(error)) from None
-
-
-def credentials_from(environ: Mapping[str, str]) -> ClientTlsFiles | None:
-    """Returns the TLS files that environment variables name, or None for plain text."""
-    names = ("tls_ca", "tls_cert", "tls_key")
-    files = {name: environ.get(f"RENDEZVOUS_{name.upper()}", "") for name in names}
-    if not any(files.values()):
-        return None
-    from rendezvous_raft.tls.client_files import ClientTlsFiles  # noqa: PLC0415 - rarely needed
-
-    return ClientTlsFiles(**files)
-
-
-def freshness(
-    session: Session | None, min_revision: int | None, consistency: Consistency | None
-) -> dict[str, Any]:
-    """Returns the fields of a read that say how fresh its answer must be.
-
-    Args:
-        session: The context if the read belongs to its request. Then only the cluster of the
-            context answers, as of the revision that the request has seen.
-        min_revision: Replaces the revision of the context.
-        consistency: None: the node decides. It answers from its own state if it has a revision to
-            reach, and else asks the leader.
-
-    Raises:
-        InvalidArgument: `min_revision` is not a revision.
-    """
-    if min_revision is None:
-        min_revision = 0 if session is None else session.min_revision
-    return {
-        "min_revision": check_revision("min_revision", min_revision),
-        "cluster_identity": 0 if session is None else int(session.cluster_identity or "0", 16),
-        "consistency": CONSISTENCIES[consistency],
-    }
-
-
-def identity_number(cluster_identity: str) -> int:
-    """Returns the identity of a cluster as messages carry it. 0: not known.
-
-    Raises:
-        InvalidArgument: It is neither empty nor 16 hex digits.
-    """
-    return int(check_cluster_identity(cluster_identity) or "0", 16)
 
 
 def required_parts(session: Session | None, given: Sequence[str] | None) -> list[tuple[str, ...]]:
@@ -483,154 +324,3 @@ def end_wait(
             raise not_visible(services, result)
         evidence.count(evidence.Reason.TIMEOUT)
     return result
-
-
-def fill_branch(
-    branch: pb.BranchSpec, spec: BranchSpec, session: Session | None, ids: IdFactory
-) -> str:
-    """Fills the message of a branch, and returns its id. Chooses a missing id and zone."""
-    # In place, and without empty fields: a message that is passed to another one is copied.
-    branch.branch_id = branch_id = (
-        ids.branch_id(spec.service)
-        if spec.branch_id is None
-        else checked_id("branch_id", spec.branch_id)
-    )
-    branch.service = spec.service or ""
-    if spec.regions is not None:  # pyright: ignore[reportUnnecessaryComparison]
-        branch.regions.extend(check_names("regions", spec.regions))
-    if spec.monitored is not None:  # pyright: ignore[reportUnnecessaryComparison]
-        branch.monitored = spec.monitored
-    if zone := (session and session.zone) if spec.zone is None else spec.zone:
-        branch.zone = zone
-    if spec.tag:
-        branch.tag = spec.tag
-    if spec.parent_branch_id:
-        branch.parent_branch_id = spec.parent_branch_id
-    if spec.locator:
-        branch.locator = spec.locator
-    return branch_id
-
-
-def one_or_more(service: str, services: Sequence[str]) -> Sequence[str]:
-    """Returns the services that a wait or check looks at, given in one of two ways.
-
-    Raises:
-        InvalidArgument: Both arguments are given.
-    """
-    if service and services:
-        raise InvalidArgument.for_field("service", "pass either `service` or `services`, not both")
-    return (service,) if service else check_names("services", services)
-
-
-def waiter_zone(zone: str | None, services: Sequence[str], session: Session | None) -> str | None:
-    """Returns the zone whose branches a wait or check ignores: the argument, or the context's.
-
-    A caller that names services is about to read their data. It needs all of their writes, and the
-    context has the zone of whoever sent it, so nothing is ignored then.
-    """
-    return session.zone if zone is None and not services and session is not None else zone
-
-
-def described_scope(scope: results.ScopeDescription | None) -> types.Scope | None:
-    """Builds the message of a scope."""
-    if scope is None:
-        return None
-    return types.Scope(
-        services=check_names("services", scope.services),
-        region=scope.region,
-        tag=scope.tag,
-        zone=scope.zone,
-        waiter_service=scope.waiter_service,
-        wait_dependencies=scope.wait_dependencies,
-    )
-
-
-CONSISTENCIES = {
-    None: types.CONSISTENCY_UNSPECIFIED,
-    Consistency.SESSION: types.CONSISTENCY_SESSION,
-    Consistency.LINEARIZABLE: types.CONSISTENCY_LINEARIZABLE,
-    Consistency.LOCAL: types.CONSISTENCY_LOCAL,
-}
-LISTED_STATUSES = {
-    None: types.STATUS_UNSPECIFIED,
-    Status.OPEN: types.STATUS_OPEN,
-    Status.CLOSED: types.STATUS_CLOSED,
-}
-
-
-def optional_seconds(name: str, value: Seconds | None) -> float | None:
-    """Returns a duration in seconds, or None if there is none."""
-    return None if value is None else check_seconds(name, value)
-
-
-def duration(value_s: float) -> Duration:
-    """Builds the message of a duration."""
-    whole = int(value_s)
-    return Duration(seconds=whole, nanos=int((value_s - whole) * 1e9))
-
-
-def _set_duration(request: Message, name: str, value_s: float) -> None:
-    field_value: Duration = getattr(request, name)
-    field_value.seconds = whole = int(value_s)
-    field_value.nanos = int((value_s - whole) * 1e9)
-
-
-def wait_margin_s(wait_s: float) -> float:
-    """Returns how much longer than a wait its call may take.
-
-    The margin lets the node report the timeout of a wait as a result.
-    """
-    return min(WAIT_MARGIN_S_MAX, max(WAIT_MARGIN_S_MIN, wait_s / 10))
-
-
-def check_revision(name: str, value: int) -> int:
-    """Returns a revision.
-
-    Raises:
-        InvalidArgument: It does not fit into a message.
-    """
-    if not 0 <= value <= REVISION_MAX:
-        raise InvalidArgument.for_field(name, f"must be 0 to {REVISION_MAX}")
-    return value
-
-
-def check_names(name: str, values: Sequence[str]) -> Sequence[str]:
-    """Returns a sequence of names.
-
-    Raises:
-        InvalidArgument: It is a single string, which protobuf would split into letters.
-    """
-    if isinstance(values, str):
-        raise InvalidArgument.for_field(name, f"must be a sequence of strings, not {values!r}")
-    return values
-
-
-def check_size(request: Message) -> int:
-    """Returns the size of a message that gRPC can send. Its own error looks like a lost connection.
-
-    Raises:
-        LimitExceeded: The message is too large. The error names its largest field.
-    """
-    size_bytes = request.ByteSize()
-    if size_bytes <= REQUEST_BYTES_MAX:
-        return size_bytes
-    field_name = _largest_field(request)
-    raise LimitExceeded(
-        f"{field_name}: this field makes the request {size_bytes} bytes large;"
-        f" at most {REQUEST_BYTES_MAX} bytes are allowed (grpc_message_bytes_max)",
-        details={
-            "field": field_name,
-            "limit": "grpc_message_bytes_max",
-            "value": str(size_bytes),
-        },
-    )
-
-
-def _largest_field(request: Message) -> str:
-    sizes_without: dict[str, int] = {}
-    for descriptor, _ in request.ListFields():
-        rest = type(request)()
-        rest.CopyFrom(request)
-        rest.ClearField(descriptor.name)
-        sizes_without[descriptor.name] = rest.ByteSize()
-    return min(sizes_without, key=sizes_without.__getitem__)

@@ -23,14 +23,14 @@ import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client._calls import EXECUTE_PATH, AnswerT, Method, ResultT
 from rendezvous_raft.client._errors import FailedCall
-from rendezvous_raft.client._event_loop import Scheduler, StreamCall
-from rendezvous_raft.client._pipeline import Pipeline, timer
+from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, ResultT
+from rendezvous_raft.client._pipeline import Pipeline, StreamCall, timer
+from rendezvous_raft.client.background import Scheduler
 from rendezvous_raft.errors import Unavailable
 
 if TYPE_CHECKING:
-    from rendezvous_raft.client._policy import Routes
+    from rendezvous_raft.client._calls import Routes
     from rendezvous_raft.tls.client_files import WatchedFiles
 
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]

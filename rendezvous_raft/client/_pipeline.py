@@ -26,20 +26,22 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from queue import SimpleQueue
-from typing import Any, Generic, Protocol, TypeAlias, cast
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakSet
 
 import grpc
+from google.protobuf.message import Message
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client._calls import AnswerT, Call, duration
+from rendezvous_raft.client import background
+from rendezvous_raft.client._calls import Call
 from rendezvous_raft.client._errors import (
     FailedCall,
     error_from_broken_stream,
     error_from_failure,
     no_answer,
 )
-from rendezvous_raft.client._event_loop import Scheduler, StreamCall
+from rendezvous_raft.client._messages import AnswerT, duration
 from rendezvous_raft.client._policy import Attempt, CallKind
 from rendezvous_raft.errors import DeadlineExceeded, Overloaded, RendezvousError
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
@@ -61,9 +63,22 @@ WAKES_PER_TURN = 128
 """Callers that one turn of an event loop wakes. Each waking makes objects that live until the next
 turn. Several hundred of them start the garbage collector, which then visits every waiting call."""
 
-timer = Scheduler("rendezvous-timer")
-background = Scheduler("rendezvous-background")
-"""The loop of the calls that no caller waits for. It is not the timer, because it runs hooks."""
+timer = background.Scheduler("rendezvous-timer")
+"""Not the background thread, which runs the hooks of the application."""
+
+MessageT_co = TypeVar("MessageT_co", bound=Message, covariant=True)
+
+
+class StreamCall(Protocol[MessageT_co]):
+    """A call whose answer is a stream, as `grpc` describes it."""
+
+    def __iter__(self) -> Iterator[MessageT_co]:
+        """Yields the messages. Blocks until each arrives, and raises `grpc.RpcError` at a fault."""
+        ...
+
+    def cancel(self) -> bool:
+        """Ends the call."""
+        ...
 
 
 class Loop(Protocol):
@@ -288,7 +303,7 @@ class Pipeline:
             ending = [
                 stream
                 for stream in self._streams
-                if all(item.loop is background for item in tuple(stream.in_flight.values()))
+                if all(item.loop is background.thread for item in tuple(stream.in_flight.values()))
             ]
             for stream in ending:
                 for item in reversed(tuple(stream.in_flight.values())):
@@ -579,9 +594,11 @@ def _resume() -> None:
 
 
 def _end_at_exit() -> None:
+    background.finish()
     _suspend()
     _resume()
 
 
 os.register_at_fork(before=_suspend, after_in_parent=_resume, after_in_child=_pipelines.clear)
+background.node_hurries.append(hurry)
 atexit.register(_end_at_exit)

@@ -25,7 +25,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import (
     Disconnected,
@@ -37,9 +36,6 @@ from rendezvous_raft.errors import (
     VisibilityUnknown,
 )
 from rendezvous_raft.types import value
-
-if TYPE_CHECKING:
-    from rendezvous_raft.client._shards import Router
 
 MAP_KEY = "rendezvous-shard-map-bin"
 """Trailing metadata of a unary write: the map, which a stream has in its responses."""
@@ -220,7 +216,7 @@ class Retries:
         """What writes know of them. A node without a leader serves many reads, so a successful read
         must not send the next write there."""
         self.budget = RetryBudget(policy)
-        self._chance = chance
+        self.chance = chance
 
     def first(
         self, kind: CallKind, now: float, deadline: float, blocked_until: float | None
@@ -311,38 +307,7 @@ class Retries:
         full = min(
             self.policy.pause_s_max, self.policy.pause_s_base * 2.0 ** min(rounds, _EXPONENT_MAX)
         )
-        return full * (0.5 + 0.5 * self._chance())
-
-
-class Routes:
-    """The configured endpoints of a client, and a router from the first map of shards on.
-
-    So a process that uses a single cluster never loads the code for shards.
-    """
-
-    def __init__(self, home: Retries, region: str) -> None:
-        self.home = home
-        self.router: Router | None = None
-        self._region = region
-
-    def sharded(self) -> Router:
-        """Returns the router, which the first call creates."""
-        if self.router is None:
-            from rendezvous_raft.client._shards import Router  # noqa: PLC0415 - rarely needed
-
-            self.router = Router(self.home.endpoints.names, self._region, self._retries_for)
-        return self.router
-
-    def reported(self, endpoint: str, message: bytes) -> None:
-        """See `Router.reported`."""
-        if message or self.router is not None:
-            self.sharded().reported(endpoint, message)
-
-    def _retries_for(self, endpoints: Sequence[str]) -> Retries:
-        home = self.home
-        if self.router is None:
-            return home  # the router asks for its home shard first
-        return Retries(endpoints, home.policy, chance=home._chance)  # noqa: SLF001 - same module
+        return full * (0.5 + 0.5 * self.chance())
 
 
 def _next_endpoint(

@@ -14,10 +14,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.context.session import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 
 PATIENCE_S = 90.0

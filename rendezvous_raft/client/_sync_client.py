@@ -6,7 +6,6 @@ Then run `scripts/gen_sync_client.py`.
 
 from __future__ import annotations
 
-import math
 import os
 import secrets
 import time
@@ -15,7 +14,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, cast
+from typing import TYPE_CHECKING, Self
 
 import grpc
 from google.protobuf.message import Message
@@ -23,23 +22,11 @@ from google.protobuf.message import Message
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _calls, checks, results
-from rendezvous_raft.client._calls import (
-    AnswerT,
-    Call,
-    Method,
-    ResultT,
-    check_names,
-    find_request,
-    freshness,
-    optional_seconds,
-)
-from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client._policy import ANY, Attempt, Outcome, Retries, RetryPolicy, Routes
-from rendezvous_raft.client._transport import SyncTransport, parse_endpoints
+from rendezvous_raft.client import _calls, _messages, arguments, results
+from rendezvous_raft.client._calls import Call, Routes
+from rendezvous_raft.client._messages import AnswerT, Method, ResultT, freshness
+from rendezvous_raft.client._policy import ANY, Attempt, Retries, RetryPolicy
 from rendezvous_raft.client.arguments import (
-    AttemptEnded,
-    AttemptStarted,
     BranchSpec,
     CloseSpec,
     Hooks,
@@ -47,10 +34,20 @@ from rendezvous_raft.client.arguments import (
     OnMissing,
     OnTimeout,
     Seconds,
+    check_names,
+    find_request,
+    optional_seconds,
 )
 from rendezvous_raft.client.mistakes import Mistakes
+from rendezvous_raft.client.transport import (
+    SyncTransport,
+    credentials_from,
+    parse_endpoints,
+    switch_from,
+)
 from rendezvous_raft.context import RequestScope, current_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.types import Consistency, Status
@@ -120,7 +117,7 @@ class Client:
         """The endpoints, nearest first."""
         self.region = region
         """The region that the caller runs in. Empty: not given."""
-        self._default_timeout_s = checks.check_timeout("timeout", timeout)
+        self._default_timeout_s = arguments.check_timeout("timeout", timeout)
         self._hooks = hooks
         self._ids = IdFactory()
         self._mistakes = Mistakes(strict_names=strict_names)
@@ -163,9 +160,9 @@ class Client:
             endpoints,
             region=values.get("RENDEZVOUS_REGION", "").strip(),
             timeout=timeout_s,
-            credentials=_calls.credentials_from(values),
-            pipeline=_calls.switch_from(values, "RENDEZVOUS_PIPELINE", default=True),
-            strict_names=_calls.switch_from(values, "RENDEZVOUS_STRICT_NAMES", default=False),
+            credentials=credentials_from(values),
+            pipeline=switch_from(values, "RENDEZVOUS_PIPELINE", default=True),
+            strict_names=switch_from(values, "RENDEZVOUS_STRICT_NAMES", default=False),
         )
 
     def request(self, request_id: str | None = None, *, zone: str | None = None) -> RequestScope:
@@ -185,7 +182,7 @@ class Client:
         """
         if request_id is None:
             return RequestScope(self._new_request_id(), zone=zone, is_new=True)
-        return RequestScope(_calls.checked_id("request_id", request_id), zone=zone)
+        return RequestScope(arguments.checked_id("request_id", request_id), zone=zone)
 
     def renew_connections(self) -> None:
         """Makes later calls open new connections. Calls in progress are not affected.
@@ -240,7 +237,7 @@ class Client:
         if request_id is None and current_session() is None:
             request_id = self._new_request_id()
         request = pb.RegisterRequestRequest(request_id=find_request(request_id)[0])
-        return self._call(Call(_calls.REGISTER_REQUEST, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.REGISTER_REQUEST, request, self._timeout_s(timeout)))
 
     def register_branch(
         self,
@@ -289,16 +286,16 @@ class Client:
             AlreadyExists: Another branch has this id.
             BranchNotFound: The parent is unknown.
         """
-        request_id, session = _calls.find_or_start_request(request_id, self._new_request_id)
+        request_id, session = arguments.find_or_start_request(request_id, self._new_request_id)
         spec = BranchSpec(
             service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
         )
         request = pb.RegisterBranchRequest(request_id=request_id)
-        branch_id = _calls.fill_branch(request.branch, spec, session, self._ids)
+        branch_id = _messages.fill_branch(request.branch, spec, session, self._ids)
         await_s = optional_seconds("await_registration", await_registration)
         return self._call(
             Call(
-                _calls.REGISTER_BRANCH,
+                _messages.REGISTER_BRANCH,
                 request,
                 self._timeout_s(timeout, await_s),
                 session,
@@ -333,13 +330,15 @@ class Client:
             AlreadyExists: One of the ids belongs to another branch.
             BranchNotFound: A parent is unknown.
         """
-        request_id, session = _calls.find_or_start_request(request_id, self._new_request_id)
+        request_id, session = arguments.find_or_start_request(request_id, self._new_request_id)
         request = pb.RegisterBranchesRequest(request_id=request_id)
-        new = [_calls.fill_branch(request.branches.add(), s, session, self._ids) for s in branches]
+        new = [
+            _messages.fill_branch(request.branches.add(), s, session, self._ids) for s in branches
+        ]
         await_s = optional_seconds("await_registration", await_registration)
         return self._call(
             Call(
-                _calls.REGISTER_BRANCHES,
+                _messages.REGISTER_BRANCHES,
                 request,
                 self._timeout_s(timeout, await_s),
                 session=session,
@@ -384,7 +383,7 @@ class Client:
             close.request_id = request_id
         return self._call(
             Call(
-                _calls.CLOSE_BRANCH,
+                _messages.CLOSE_BRANCH,
                 pb.CloseBranchRequest(close=close),
                 self._timeout_s(timeout, await_s),
                 await_registration_s=await_s,
@@ -422,7 +421,7 @@ class Client:
                 close.request_id = spec.request_id
         return self._call(
             Call(
-                _calls.CLOSE_BRANCHES,
+                _messages.CLOSE_BRANCHES,
                 request,
                 self._timeout_s(timeout, await_s),
                 await_registration_s=await_s,
@@ -496,23 +495,25 @@ class Client:
             UnknownName: See `strict_names` of the client.
             VisibilityUnknown: Rendezvous cannot know whether the writes are visible.
         """
-        checks.check_policy("on_timeout", on_timeout)
+        arguments.check_policy("on_timeout", on_timeout)
         missing = _calls.missing_context(request_id, on_missing)
         if missing is not None:
             if self._hooks is not None:
                 self._hooks.context_missing()
             return missing
         request_id, session = find_request(request_id)
-        services = _calls.one_or_more(service, services)
+        services = arguments.one_or_more(service, services)
         scope = types.Scope(
             services=services,
             region=self.region if region is None else region,
             tag=tag,
-            zone=_calls.waiter_zone(zone, services, session),
+            zone=arguments.waiter_zone(zone, services, session),
             waiter_service=waiter_service,
             wait_dependencies=wait_dependencies,
         )
-        wait_s = _calls.WAIT_S_MAX if timeout is None else checks.check_seconds("timeout", timeout)
+        wait_s = (
+            _calls.WAIT_S_MAX if timeout is None else arguments.check_seconds("timeout", timeout)
+        )
         await_s = optional_seconds("await_registration", await_registration)
         parts = []
         for required in _calls.required_parts(session, required_branches):
@@ -526,9 +527,9 @@ class Client:
             )
             result = self._call(
                 Call(
-                    _calls.WAIT_REQUEST,
+                    _messages.WAIT_REQUEST,
                     request,
-                    wait_s + _calls.wait_margin_s(wait_s) if wait_s else self._default_timeout_s,
+                    wait_s + arguments.wait_margin_s(wait_s) if wait_s else self._default_timeout_s,
                     session=session,
                     requires=required,
                     wait_s=wait_s or None,
@@ -578,20 +579,20 @@ class Client:
             RequestExpired: The request was dropped after its time to live.
         """
         request_id, session = find_request(request_id)
-        services = _calls.one_or_more(service, services)
+        services = arguments.one_or_more(service, services)
         request = pb.CheckRequestRequest(
             request_id=request_id,
             scope=types.Scope(
                 services=services,
                 region=self.region if region is None else region,
                 tag=tag,
-                zone=_calls.waiter_zone(zone, services, session),
+                zone=arguments.waiter_zone(zone, services, session),
                 wait_dependencies=wait_dependencies,
             ),
             detailed=detailed,
             **freshness(session, min_revision, consistency),
         )
-        result = self._call(Call(_calls.CHECK_REQUEST, request, self._timeout_s(timeout)))
+        result = self._call(Call(_messages.CHECK_REQUEST, request, self._timeout_s(timeout)))
         if session is None or not session.unacknowledged or result.status is Status.OPEN:
             return result
         try:  # Only a wait can tell the node of writes whose registration is not confirmed.
@@ -642,7 +643,7 @@ class Client:
             services=check_names("services", services),
             **freshness(session, min_revision, consistency),
         )
-        return self._call(Call(_calls.CHECK_BY_REGIONS, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.CHECK_BY_REGIONS, request, self._timeout_s(timeout)))
 
     def fetch_dependencies(
         self,
@@ -679,7 +680,7 @@ class Client:
             zone=zone,
             **freshness(session, min_revision, consistency),
         )
-        return self._call(Call(_calls.FETCH_DEPENDENCIES, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.FETCH_DEPENDENCIES, request, self._timeout_s(timeout)))
 
     def describe_request(
         self,
@@ -718,13 +719,13 @@ class Client:
         request_id, session = find_request(request_id)
         request = pb.DescribeRequestRequest(
             request_id=request_id,
-            scope=_calls.described_scope(scope),
+            scope=_messages.described_scope(scope),
             required_branches=check_names("required_branches", required_branches),
             open_only=open_only,
             page_token=page_token,
             **freshness(session, min_revision, consistency),
         )
-        return self._call(Call(_calls.DESCRIBE_REQUEST, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.DESCRIBE_REQUEST, request, self._timeout_s(timeout)))
 
     def list_requests(
         self,
@@ -759,14 +760,14 @@ class Client:
         if not 0 <= page_size <= PAGE_SIZE_MAX:
             raise InvalidArgument.for_field("page_size", f"must be 0 to {PAGE_SIZE_MAX}")
         request = pb.ListRequestsRequest(
-            status=_calls.LISTED_STATUSES[status],
+            status=_messages.LISTED_STATUSES[status],
             service=service,
             shard=shard,
             page_size=page_size,
             page_token=page_token,
             **freshness(current_session(), min_revision, consistency),
         )
-        return self._call(Call(_calls.LIST_REQUESTS, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.LIST_REQUESTS, request, self._timeout_s(timeout)))
 
     def iter_requests(
         self,
@@ -856,13 +857,13 @@ class Client:
             region=self.region if region is None else region,
             tags=check_names("tags", tags),
             group=group,
-            resume_revision=_calls.check_revision("resume_revision", resume_revision),
-            cluster_identity=_calls.identity_number(resume_cluster),
+            resume_revision=arguments.check_revision("resume_revision", resume_revision),
+            cluster_identity=arguments.identity_number(resume_cluster),
             batches=True,
             observe_only=observe_only,
             shard=shard,
         )
-        with closing(self._stream(_calls.SUBSCRIBE, request)) as answers:
+        with closing(self._stream(_messages.SUBSCRIBE, request)) as answers:
             for succeeded, events in answers:
                 for event in events:
                     if event.kind is results.SubscriptionEventKind.SYNCED:
@@ -904,13 +905,13 @@ class Client:
         request_id, session = find_request(request_id)
         request = pb.WatchRequestRequest(
             request_id=request_id,
-            scope=_calls.described_scope(scope),
+            scope=_messages.described_scope(scope),
             required_branches=check_names("required_branches", required_branches),
             open_only=open_only,
-            await_registration=None if await_s is None else _calls.duration(await_s),
+            await_registration=None if await_s is None else _messages.duration(await_s),
             **freshness(session, min_revision, consistency),
         )
-        with closing(self._stream(_calls.WATCH_REQUEST, request)) as descriptions:
+        with closing(self._stream(_messages.WATCH_REQUEST, request)) as descriptions:
             for succeeded, description in descriptions:
                 succeeded()
                 yield description
@@ -924,7 +925,7 @@ class Client:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
         request = admin.GetClusterStatusRequest()
-        return self._call(Call(_calls.CLUSTER_STATUS, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.CLUSTER_STATUS, request, self._timeout_s(timeout)))
 
     def digest(
         self, *, min_revision: int = 0, cluster_identity: str = "", timeout: Seconds | None = None
@@ -940,10 +941,10 @@ class Client:
             WrongCluster: The node belongs to another cluster.
         """
         request = admin.GetDigestRequest(
-            min_revision=_calls.check_revision("min_revision", min_revision),
-            cluster_identity=_calls.identity_number(cluster_identity),
+            min_revision=arguments.check_revision("min_revision", min_revision),
+            cluster_identity=arguments.identity_number(cluster_identity),
         )
-        return self._call(Call(_calls.DIGEST, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.DIGEST, request, self._timeout_s(timeout)))
 
     def take_snapshot(self, *, timeout: Seconds | None = None) -> results.SnapshotResult:
         """Makes one node write a snapshot of its state and drop the older part of its log.
@@ -955,7 +956,7 @@ class Client:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
         request = admin.TakeSnapshotRequest()
-        return self._call(Call(_calls.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
 
     def save_snapshot(self, *, local: bool = False) -> Generator[results.SnapshotPart]:
         """Yields a backup of the cluster: one file with its whole state, in parts.
@@ -971,7 +972,7 @@ class Client:
             RendezvousError: The transfer ended. Start again with an empty file.
         """
         request = admin.SaveSnapshotRequest(local=local)
-        with closing(self._stream(_calls.SAVE_SNAPSHOT, request)) as parts:
+        with closing(self._stream(_messages.SAVE_SNAPSHOT, request)) as parts:
             for succeeded, part in parts:
                 succeeded()
                 yield part
@@ -990,7 +991,7 @@ class Client:
             OutcomeUnknown: The other node was asked to take over, and has not done so in time.
         """
         request = admin.TransferLeadershipRequest(target=target)
-        return self._call(Call(_calls.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout)))
 
     def init_cluster(
         self, without: Sequence[str] = (), *, timeout: Seconds | None = None
@@ -1012,7 +1013,7 @@ class Client:
                 cluster.
         """
         request = admin.InitClusterRequest(without=check_names("without", without))
-        return self._call(Call(_calls.INIT_CLUSTER, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.INIT_CLUSTER, request, self._timeout_s(timeout)))
 
     def add_member(self, member: MemberSpec, *, timeout: Seconds | None = None) -> None:
         """Adds a node to the cluster. Blocks until a majority has stored the change.
@@ -1036,7 +1037,7 @@ class Client:
             http_address=member.http_address,
             non_voter=member.non_voter,
         )
-        self._call(Call(_calls.ADD_MEMBER, request, self._timeout_s(timeout)))
+        self._call(Call(_messages.ADD_MEMBER, request, self._timeout_s(timeout)))
 
     def remove_member(self, name: str, *, timeout: Seconds | None = None) -> None:
         """Removes a node from the cluster. Blocks until a majority has stored the change.
@@ -1053,7 +1054,7 @@ class Client:
             Unavailable: The cluster would lose its majority. Nothing was changed.
         """
         request = admin.RemoveMemberRequest(name=name)
-        self._call(Call(_calls.REMOVE_MEMBER, request, self._timeout_s(timeout)))
+        self._call(Call(_messages.REMOVE_MEMBER, request, self._timeout_s(timeout)))
 
     def list_services(self, *, timeout: Seconds | None = None) -> dict[str, tuple[str, ...]]:
         """Returns the services that monitors have announced, each with its regions, sorted.
@@ -1064,7 +1065,7 @@ class Client:
         services: dict[str, tuple[str, ...]] = {}
         request = admin.ListServicesRequest()
         while True:
-            page = self._call(Call(_calls.LIST_SERVICES, request, self._timeout_s(timeout)))
+            page = self._call(Call(_messages.LIST_SERVICES, request, self._timeout_s(timeout)))
             for name in page.names:
                 services[name.service] = (*services.get(name.service, ()), name.region)
             if not page.more:
@@ -1084,7 +1085,7 @@ class Client:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
         request = admin.ForgetServiceRequest(service=service, region=region)
-        return self._call(Call(_calls.FORGET_SERVICE, request, self._timeout_s(timeout)))
+        return self._call(Call(_messages.FORGET_SERVICE, request, self._timeout_s(timeout)))
 
     def shard_map(self, *, timeout: Seconds | None = None) -> ShardMap:
         """Asks a node of any shard for its map, and returns the newest that the client has seen.
@@ -1099,7 +1100,7 @@ class Client:
         router = self._routes.sharded()
         request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)
         try:
-            answer = self._call(Call(_calls.SHARD_MAP, request, timeout_s, shard=ANY))
+            answer = self._call(Call(_messages.SHARD_MAP, request, timeout_s, shard=ANY))
         except InternalError as error:
             if not error.definite:  # else the node is too old to know the call, or shards
                 raise
@@ -1116,36 +1117,21 @@ class Client:
     def _call(self, call: Call[AnswerT, ResultT]) -> ResultT:
         """Sends a call until it succeeds or the retry policy gives up."""
         self._check_open()
-        now, kind, router = time.monotonic(), call.method.kind, self._routes.router
-        retries = self._routes.home
-        if router is not None and router.map.version:
-            if call.shard is None:
-                call.shard = router.shard_for(call.request)
-            retries = router.retries_of(call.shard)
-        deadline, blocked_until = now + call.timeout_s, call.start(now)
-        attempt, plan = retries.first(kind, now, deadline, blocked_until), None
-        send = self._transport.send if self._hooks is None else self._send_with_hooks
+        attempt, transport = call.start(self._routes), self._transport
         try:
             while True:
                 try:
-                    answer = send(call, attempt)
+                    if self._hooks is None:
+                        answer = transport.send(call, attempt)
+                    else:
+                        answer = self._send_with_hooks(call, attempt, self._hooks)
                     break
                 except RendezvousError as error:
-                    self._transport.excuse_refusal(error, now)
-                    if plan is None:
-                        plan = retries.attempts(
-                            kind,
-                            now=now,
-                            deadline=deadline,
-                            blocked_until=blocked_until,
-                            first=attempt,
-                        )
-                        next(plan)
-                    attempt = plan.send(self._failed(error))
+                    transport.excuse_refusal(error, call.sent_at)
+                    attempt = call.retry(attempt, error, is_closed=transport.closed)
                 if attempt.pause_s:
-                    self._transport.pause(attempt.pause_s)
-                now = time.monotonic()
-            retries.succeeded(kind, attempt)
+                    transport.pause(attempt.pause_s)
+            call.answered(attempt)
             result = call.succeed(answer)
         except RendezvousError as error:
             call.fail(error)
@@ -1153,31 +1139,25 @@ class Client:
         self._mistakes.check(result)
         return result
 
-    def _send_with_hooks(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
+    def _send_with_hooks(
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, hooks: Hooks
+    ) -> AnswerT:
         """Sends a call once, and reports the attempt to the hooks."""
-        hooks = cast("Hooks", self._hooks)
-        name, endpoint, number = call.method.name, attempt.endpoint, attempt.number
-        hooks.attempt_started(AttemptStarted(name, endpoint, number))
-        started_at, failure = time.monotonic(), None
+        report_end, failure = call.report(attempt, hooks), None
         try:
             return self._transport.send(call, attempt)
         except RendezvousError as error:
             failure = error
             raise
         finally:
-            seconds = time.monotonic() - started_at
-            hooks.attempt_ended(AttemptEnded(name, endpoint, number, seconds, failure))
-
-    def _failed(self, error: RendezvousError) -> Outcome:
-        """Returns the outcome of a failed attempt. After `close()`, it allows no further one."""
-        return Outcome(error, math.inf if self._transport.closed else time.monotonic())
+            report_end(failure)
 
     def _stream(
         self, method: Method[AnswerT, ResultT], request: Message, shard: str | None = None
     ) -> Generator[tuple[Callable[[], None], ResultT]]:
         """Yields the messages of one stream, each with a function that credits its endpoint."""
         self._check_open()
-        _calls.check_size(request)
+        _messages.check_size(request)
         endpoints = self._routes.home.endpoints
         if (router := self._routes.router) is not None:
             shard = router.shard_for(request) if shard is None else shard
@@ -1198,7 +1178,7 @@ class Client:
         """Returns the timeout of a call. The default excludes the time that the node may block."""
         if timeout is None:
             return self._default_timeout_s + (blocking_s or 0.0)
-        return checks.check_timeout("timeout", timeout)
+        return arguments.check_timeout("timeout", timeout)
 
     def _check_open(self) -> None:
         if self._transport.closed:

@@ -14,12 +14,11 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client import _calls
-from rendezvous_raft.client._answers import seconds_of
+from rendezvous_raft.client import _calls, _messages, arguments
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._connections import Metadata
 from rendezvous_raft.client._errors import error_from_failure
-from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.client._messages import seconds_of
 from rendezvous_raft.client._pipeline import hurry
 from rendezvous_raft.client._policy import ANY, MAP_KEY, Retries, RetryPolicy
 from rendezvous_raft.client._shards import Router, shard_named_by
@@ -30,6 +29,7 @@ from rendezvous_raft.errors import (
     RendezvousError,
     WrongShard,
 )
+from rendezvous_raft.protocol.ids import IdFactory
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -49,10 +49,10 @@ __all__ = [
     "shard_named_by",
 ]
 
-METHODS: dict[str, _calls.Method[Any, Any]] = {
+METHODS: dict[str, _messages.Method[Any, Any]] = {
     method.name: replace(method, convert=lambda answer: answer)
-    for method in vars(_calls).values()
-    if isinstance(method, _calls.Method)
+    for method in vars(_messages).values()
+    if isinstance(method, _messages.Method)
 }
 """By their names in the protos."""
 ANSWER_S = 0.5
@@ -112,7 +112,7 @@ class Relay(AsyncClient):
             wait_s = seconds_of(request.timeout) or _calls.WAIT_S_MAX
             if wait_s > 0:
                 call.wait_s = wait_s
-                call.timeout_s = min(timeout_s, wait_s + _calls.WAIT_MARGIN_S_MAX)
+                call.timeout_s = min(timeout_s, wait_s + arguments.WAIT_MARGIN_S_MAX)
         return await self._call(call)
 
     async def receive(self, name: str, request: Message, shard: str) -> AsyncGenerator[Message]:

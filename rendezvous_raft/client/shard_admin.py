@@ -19,7 +19,8 @@ from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.client._async_client import AsyncClient
-from rendezvous_raft.client._calls import Call, Method
+from rendezvous_raft.client._calls import Call
+from rendezvous_raft.client._messages import Method
 from rendezvous_raft.client._policy import CallKind
 from rendezvous_raft.protocol.limits import SHARD_ENDPOINTS_MAX
 from rendezvous_raft.protocol.shard_map import HOME, Endpoint, Shard, ShardMap, ShardState

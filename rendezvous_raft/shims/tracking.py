@@ -30,11 +30,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.client._calls import find_request
-from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client.arguments import BranchSpec
+from rendezvous_raft.client.arguments import BranchSpec, find_request
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import ID_BYTES_MAX
 from rendezvous_raft.protocol.markers import Layout, bid_of
 from rendezvous_raft.tracking.blocks import (

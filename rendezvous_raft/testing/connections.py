@@ -20,11 +20,18 @@ import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, Seconds
-from rendezvous_raft.client._calls import AnswerT, Call, Method, ResultT
-from rendezvous_raft.client._errors import error_from_call
-from rendezvous_raft.client._policy import Attempt, CallKind
-from rendezvous_raft.client._transport import AsyncTransport, SyncTransport
 from rendezvous_raft.client.mistakes import Mistakes
+from rendezvous_raft.client.transport import (
+    AnswerT,
+    AsyncTransport,
+    Attempt,
+    Call,
+    CallKind,
+    Method,
+    ResultT,
+    SyncTransport,
+    error_from_call,
+)
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.server.api.failures import message_of, status_of
 from rendezvous_raft.server.process.grpc_server import server_options

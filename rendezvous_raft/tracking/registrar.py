@@ -1,11 +1,11 @@
 """Registers the branches of writes in the background, and closes those whose write has failed.
 
-Each request has a queue. A worker sends all that has gathered in it with one call, so a request
-occupies one worker however much it writes. The number of workers is limited too. During an outage,
-the queues grow, and the writers notice nothing.
+A registration is a small record, which `client/batches.py` puts on the stream of its client.
 
-A worker is a coroutine that puts its call on the client's shared stream, and one thread runs all of
-them. Only for a subclass of a client, and with green threads, each needs a thread or an event loop.
+The other work calls the methods of the client, in a few threads: the closes, and the registrations
+of a subclass of a client or of a process with green threads. Each request has a queue for that
+work. A worker sends all that has gathered in it with one call, so a request occupies one worker
+however much it writes. During an outage, the queues grow, and the writers notice nothing.
 """
 
 from __future__ import annotations
@@ -16,33 +16,25 @@ import os
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future
-from contextlib import nullcontext, suppress
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from functools import partial
-from inspect import isawaitable
-from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.client import AsyncClient, Client, background
-from rendezvous_raft.client._background_client import background_client, gathering_s
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
-from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.client.batches import BRANCHES_MAX, QUEUED_MAX, REGISTRATION_S, Batches
+from rendezvous_raft.client.transport import has_green_threads
+from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import LimitExceeded, Overloaded, RendezvousError, UnknownName
 from rendezvous_raft.protocol.markers import WITHDRAWN
 from rendezvous_raft.tracking.flavors import resolved, run_now
 
-REGISTRATION_S = 60.0
-"""How long a worker tries to register a branch."""
 THREADS_MAX = 32
-"""Workers that are threads."""
-TASKS_MAX = 900
-"""Other workers. The rest of `background.RUNNING_MAX` is left to writers that wait."""
-QUEUED_MAX = 100_000
-"""Branches of one client that wait for a worker."""
-BATCH_MAX = 128
-"""Branches in one call. It stays within the limits of a call if each has the most regions."""
+"""Workers of one client."""
 
 WRITTEN = (
     "The datastore has executed the write, but its branch is not registered. Readers without the"
@@ -51,15 +43,16 @@ WRITTEN = (
 NOT_REGISTERED = "The branch %s was not registered, so its readers may wait until they time out: %s"
 NOT_CLOSED = "Waits for the branch %s block until it expires, although its write failed: %s"
 
-_UNCHANGED = nullcontext()
-_is_over = attrgetter("is_over")
+_PLAIN_CLIENTS = (Client, AsyncClient)
 _log = logging.getLogger("rendezvous_raft.shims.tracking")
 
 
-class Registration(background.Ending):
+class Registration:
     """The branch of one write. The context names it at once. No method blocks.
 
-    It ends when the branch is registered, or with the reason why it is not.
+    It ends when the branch is registered, or with the reason why it is not. Hardly anybody waits
+    for that. A future consists of a dozen objects, which the application's garbage collector would
+    visit for each write, so there is none until somebody asks for it.
 
     Args:
         client: The client that registers it.
@@ -69,26 +62,36 @@ class Registration(background.Ending):
             the timeout of the client applies.
     """
 
-    __slots__ = ("_client", "_session", "branch_id", "needs_notice", "spec")
+    __slots__ = (
+        "_futures", "branch_id", "client", "error", "is_over", "needs_notice", "session", "spec",
+        "variables",
+    )  # fmt: skip
 
     def __init__(
         self, client: Client | AsyncClient, session: Session, spec: BranchSpec, *, is_urgent: bool
     ) -> None:
-        super().__init__()
+        self.client, self.session, self.spec = client, session, spec
         self.branch_id = str(spec.branch_id)
-        self.spec = spec
-        self.needs_notice = False
-        self._client = client
-        self._session = session
+        self.variables = copy_context()
+        self.is_over = self.needs_notice = False
+        self.error: BaseException | None = None
+        self._futures: list[Future[None]] = []
         session.begin_write(self.branch_id)
         background.offer_summaries(client, session)
-        if is_urgent:
-            sender = background_client(client, may_delay=False) or client
-            work = partial(_register, sender, session, [self], None)
-            if error := _start(client, sender, session, work):
-                _fail([self], error)
-        else:
+        if not is_urgent:
             _submit(client, session, self)
+        elif _takes_batches(client):
+            _work_of(client).batches.add(self, is_urgent=True)
+        elif error := _start(client, partial(_register, client, session, [self], None)):
+            _fail([self], error)
+
+    def future(self) -> Future[None]:
+        """Returns a new future that ends with the registration."""
+        future: Future[None] = Future()
+        self._futures.append(future)  # first, so that this thread or the one in `end` sees it
+        if self.is_over:
+            self._tell(future)
+        return future
 
     def withdraw(self, *, with_notice: bool = False) -> None:
         """Closes the branch, because nothing was written.
@@ -98,17 +101,29 @@ class Registration(background.Ending):
                 marker of a closed branch that this one has none.
         """
         self.needs_notice = with_notice
-        self._session.withdraw([self.branch_id])
+        self.session.withdraw([self.branch_id])
         self.future().add_done_callback(self._queue_close)
 
-    def give_up(self, error: BaseException) -> None:
-        """Ends the registration without success."""
-        self._session.note_unregistered(self.branch_id)
-        self.end(error)
+    def end(self, error: BaseException | None = None) -> None:
+        """Notes that the branch is registered, or why it is not. Call it once."""
+        if error is not None:
+            self.session.note_unregistered(self.branch_id)
+        self.error = error
+        self.is_over = True
+        for future in self._futures:
+            self._tell(future)
+        self._futures.clear()  # their callbacks may refer to this object
+
+    def _tell(self, future: Future[None]) -> None:
+        with suppress(InvalidStateError):  # it was cancelled, or the other thread was faster
+            if self.error is None:
+                future.set_result(None)
+            else:
+                future.set_exception(self.error)
 
     def _queue_close(self, done: Future[None]) -> None:
         if done.exception() is None:
-            _submit(self._client, self._session, self)
+            _submit(self.client, self.session, self)
 
 
 def confirm(registration: Registration) -> None:
@@ -128,14 +143,13 @@ async def confirm_async(registration: Registration) -> None:
 
 
 @dataclass(slots=True)
-class _Queues:
+class _Work:
     """The work of one client. A branch that is registered already waits to be closed."""
 
-    sender: AsyncClient | None
-    """Makes the calls in place of the client, if it can."""
+    batches: Batches[Registration]
     # Reentrant: the garbage collector may roll back a transaction while this thread has it.
     lock: threading.RLock = field(default_factory=threading.RLock)
-    branches: dict[Session, list[Registration]] = field(default_factory=dict)
+    queues: dict[Session, list[Registration]] = field(default_factory=dict)
     """The queue of each request that has work or a worker."""
     ready: OrderedDict[Session, None] = field(default_factory=OrderedDict)
     """The requests with work and without a worker."""
@@ -143,75 +157,79 @@ class _Queues:
     workers: int = 0
 
 
-_queues: WeakKeyDictionary[Client | AsyncClient, _Queues] = WeakKeyDictionary()
-os.register_at_fork(after_in_child=_queues.clear)  # the parent does this work
+_work: WeakKeyDictionary[Client | AsyncClient, _Work] = WeakKeyDictionary()
+os.register_at_fork(after_in_child=_work.clear)  # the parent does this work
+
+
+def _work_of(client: Client | AsyncClient) -> _Work:
+    return _work.get(client) or _work.setdefault(client, _Work(Batches(_fail)))
+
+
+def _takes_batches(client: Client | AsyncClient) -> bool:
+    """Returns False for a subclass, whose methods must be called, and with green threads."""
+    return type(client) in _PLAIN_CLIENTS and not has_green_threads()
 
 
 def _submit(client: Client | AsyncClient, session: Session, branch: Registration) -> None:
-    queues = _queues.get(client)
-    if queues is None:
-        queues = _queues.setdefault(client, _Queues(background_client(client, may_delay=True)))
-    sender = queues.sender or client
-    workers_max = TASKS_MAX if isinstance(sender, AsyncClient) else THREADS_MAX
-    with queues.lock:
-        if queues.length >= QUEUED_MAX:
+    work = _work_of(client)
+    if not branch.is_over and _takes_batches(client):
+        work.batches.add(branch, is_urgent=False)
+        return
+    with work.lock:
+        if work.length >= QUEUED_MAX:
             _fail([branch], Overloaded(f"not sent: {QUEUED_MAX} other calls are in progress"))
             return
-        queues.length += 1
-        is_first = session not in queues.branches
+        work.length += 1
+        is_first = session not in work.queues
         if is_first:
-            queues.ready[session] = None
-        queues.branches.setdefault(session, []).append(branch)
-        if not is_first or queues.workers >= workers_max:
+            work.ready[session] = None
+        work.queues.setdefault(session, []).append(branch)
+        if not is_first or work.workers >= THREADS_MAX:
             return
-        queues.workers += 1
-    if error := _start(client, sender, session, partial(_work, sender, queues)):
-        with queues.lock:
-            queues.workers -= 1
-            while queues.ready and not queues.workers:
-                stranded = queues.branches.pop(queues.ready.popitem()[0])
-                queues.length -= len(stranded)
+        work.workers += 1
+    if error := _start(client, partial(_serve, client, work)):
+        with work.lock:
+            work.workers -= 1
+            while work.ready and not work.workers:
+                stranded = work.queues.pop(work.ready.popitem()[0])
+                work.length -= len(stranded)
                 _fail(stranded, error)
 
 
 def _start(
-    client: Client | AsyncClient,
-    sender: Client | AsyncClient,
-    session: Session,
-    work: Callable[[], Coroutine[Any, Any, None]],
+    client: Client | AsyncClient, steps: Callable[[], Coroutine[Any, Any, None]]
 ) -> BaseException | None:
     """Starts a worker. Returns why it cannot start, or None."""
-    if sender is not client and isinstance(sender, AsyncClient):
-        return background.run(client, work, session.request_id, gathering_s(sender))
-    if isinstance(client, AsyncClient):
-        worker = background.run_on_loop(client, work)
-    else:
-        worker = background.run_in_thread(client, lambda: run_now(work()))
-    return worker.exception() if worker.done() else None
+    run = asyncio.run if isinstance(client, AsyncClient) else run_now
+    worker = background.run_in_thread(client, lambda: run(steps()))
+    error = worker.exception() if worker.done() else None
+    if isinstance(error, Overloaded) and background.thread.is_current:
+        run(steps())  # Python 3.12 starts no thread while the process waits for its last writes.
+        return None
+    return error
 
 
-async def _work(client: Client | AsyncClient, queues: _Queues) -> None:
+async def _serve(client: Client | AsyncClient, work: _Work) -> None:
     """Serves the requests in turn, until none is ready."""
     while True:
-        with queues.lock:
-            if not queues.ready:
-                queues.workers -= 1
+        with work.lock:
+            if not work.ready:
+                work.workers -= 1
                 return
-            session, _ = queues.ready.popitem(last=False)
-            queue = queues.branches[session]
-            batch = queue[:BATCH_MAX]
+            session, _ = work.ready.popitem(last=False)
+            queue = work.queues[session]
+            batch = queue[:BRANCHES_MAX]
             del queue[: len(batch)]
-            queues.length -= len(batch)
-        if any(map(_is_over, batch)):
-            await _close(client, session, list(filter(_is_over, batch)))
-            batch = [one for one in batch if not one.is_over]
-        if batch:
-            await _register(client, session, batch, REGISTRATION_S)
-        with queues.lock:
+            work.length -= len(batch)
+        if registered := [one for one in batch if one.is_over]:
+            await _close(client, session, registered)
+        if new := [one for one in batch if not one.is_over]:
+            await _register(client, session, new, REGISTRATION_S)
+        with work.lock:
             if queue:
-                queues.ready[session] = None
+                work.ready[session] = None
             else:
-                del queues.branches[session]
+                del work.queues[session]
 
 
 async def _register(
@@ -221,10 +239,8 @@ async def _register(
     timeout_s: float | None,
 ) -> None:
     try:
-        with _UNCHANGED if current_session() is session else use_session(session):
-            answer = _send(client, batch, timeout_s)
-            if isawaitable(answer):
-                await answer
+        with use_session(session):
+            await resolved(_send(client, batch, timeout_s))
     except UnknownName:
         pass  # With `strict_names`, the branch is registered, and its readers get the error.
     except Exception as error:  # noqa: BLE001 - the futures have it
@@ -297,4 +313,4 @@ def _fail(batch: Sequence[Registration], error: BaseException) -> None:
         _log.error(NOT_REGISTERED, name, error)
     for branch in batch:
         if not branch.is_over:
-            branch.give_up(error)
+            branch.end(error)

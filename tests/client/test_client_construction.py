@@ -7,7 +7,7 @@ import inspect
 import pytest
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.client._transport import parse_endpoints
+from rendezvous_raft.client.transport import parse_endpoints
 from rendezvous_raft.errors import InvalidArgument
 
 

@@ -5,7 +5,7 @@ import re
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
 
 ULID = r"[0-9A-HJKMNP-TV-Z]{26}"

@@ -15,7 +15,7 @@ from rendezvous_raft.client import (
     BranchSpec,
     CloseSpec,
 )
-from rendezvous_raft.client._calls import REQUEST_BYTES_MAX
+from rendezvous_raft.client._messages import REQUEST_BYTES_MAX
 from rendezvous_raft.errors import (
     BranchNotFound,
     Disconnected,

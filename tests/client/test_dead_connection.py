@@ -14,7 +14,7 @@ from fake_node import FakeNode, Hang
 from twins import OpenClient, call
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import AsyncClient, RetryPolicy, _connections, _transport
+from rendezvous_raft.client import AsyncClient, RetryPolicy, _connections, transport
 from rendezvous_raft.errors import Disconnected, Unavailable
 
 SECONDS = 40.0
@@ -117,8 +117,8 @@ async def test_a_parked_wait_notices_that_its_connection_is_dead(
     open_client: OpenClient,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    options = {**dict(_transport.CHANNEL_OPTIONS), "grpc.keepalive_time_ms": 500}
-    monkeypatch.setattr(_transport, "CHANNEL_OPTIONS", tuple(options.items()))
+    options = {**dict(transport.CHANNEL_OPTIONS), "grpc.keepalive_time_ms": 500}
+    monkeypatch.setattr(transport, "CHANNEL_OPTIONS", tuple(options.items()))
     client = open_client(balancer)
     node.script["WaitRequest"].append(Hang)
     async with asyncio.timeout(SECONDS):
@@ -134,8 +134,8 @@ async def test_a_parked_wait_notices_that_its_connection_is_dead(
 async def test_a_subscription_notices_that_its_connection_is_dead(
     node: FakeNode, balancer: Balancer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    options = {**dict(_transport.CHANNEL_OPTIONS), "grpc.keepalive_time_ms": 500}
-    monkeypatch.setattr(_transport, "CHANNEL_OPTIONS", tuple(options.items()))
+    options = {**dict(transport.CHANNEL_OPTIONS), "grpc.keepalive_time_ms": 500}
+    monkeypatch.setattr(transport, "CHANNEL_OPTIONS", tuple(options.items()))
     node.events = [pb.SubscriptionEvent(kind=pb.SUBSCRIPTION_EVENT_KIND_SYNCED, revision=7)]
     node.stream_end = Hang
     async with AsyncClient(balancer.address) as client, asyncio.timeout(SECONDS):

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _calls, _pipeline
+from rendezvous_raft.client import _calls, _messages, _pipeline, background
 from rendezvous_raft.client._pipeline import Item, Pipeline
 from rendezvous_raft.client._policy import Attempt
 from rendezvous_raft.errors import (
@@ -25,8 +25,8 @@ from rendezvous_raft.errors import (
 )
 
 PATIENCE_S = 30
-WRITE = (_calls.CLOSE_BRANCH, pb.CloseBranchRequest(close=pb.CloseSpec(branch_id="b")))
-READ = (_calls.CHECK_REQUEST, pb.CheckRequestRequest(request_id="r"))
+WRITE = (_messages.CLOSE_BRANCH, pb.CloseBranchRequest(close=pb.CloseSpec(branch_id="b")))
+READ = (_messages.CHECK_REQUEST, pb.CheckRequestRequest(request_id="r"))
 
 
 class Stream:
@@ -244,7 +244,7 @@ def test_an_idle_stream_ends(rig, monkeypatch):
 
 
 def test_a_fork_ends_a_stream_with_background_writes_and_sends_them_again(rig):
-    (write,) = rig.start(loop=_pipeline.background)
+    (write,) = rig.start(loop=background.thread)
     rig.stream.take()
     (ended,) = rig.pipeline.suspend()
     assert ended.wait(PATIENCE_S)

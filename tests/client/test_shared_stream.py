@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 import time
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import replace
 
 import grpc
@@ -15,10 +17,19 @@ from fake_node import Hang
 from twins import call, close
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import AsyncClient, Client, _pipeline, background
-from rendezvous_raft.context import RendezvousContext, use_context
-from rendezvous_raft.errors import Draining
+from rendezvous_raft.client import (
+    AsyncClient,
+    BranchSpec,
+    Client,
+    Hooks,
+    _pipeline,
+    background,
+    batches,
+)
+from rendezvous_raft.context import RendezvousContext, Session, current_session, use_context
+from rendezvous_raft.errors import Draining, InvalidArgument
 from rendezvous_raft.shims.tracking import WriteTracker, confirm_writes
+from rendezvous_raft.tracking import registrar
 
 
 @pytest.fixture(params=[AsyncClient, Client])
@@ -152,8 +163,7 @@ async def test_a_variable_turns_the_stream_off(node):
     assert (len(node.received), node.batches) == (1, [])
 
 
-async def test_only_the_reads_of_its_request_keep_a_write_from_gathering(node, client, monkeypatch):
-    monkeypatch.setattr(background, "_starter", background._Starter())
+async def test_only_the_reads_of_its_request_keep_a_write_from_gathering(node, client):
     node.delay_ms = 3_600_000
     await call(client, "register_request", "r")
     write(client)
@@ -165,10 +175,12 @@ async def test_only_the_reads_of_its_request_keep_a_write_from_gathering(node, c
         with use_context(RendezvousContext("other")):
             await call(client, "check_request")
         await asyncio.to_thread(_pass_the_background)
-        assert background._starter.waiting
+        assert any(current_session().request_id in one.request_ids for one in background.gathering)
         await call(client, "check_request")
         await asyncio.to_thread(_pass_the_background)
-        assert not background._starter.waiting
+        assert not any(
+            current_session().request_id in one.request_ids for one in background.gathering
+        )
 
 
 def _pass_the_background():
@@ -180,7 +192,7 @@ def _pass_the_background():
 async def test_a_write_that_nobody_waits_for_needs_no_future(node, client, monkeypatch):
     await call(client, "register_request", "r")
     futures = []
-    monkeypatch.setattr(background, "Future", lambda: futures.append(1) or Future())
+    monkeypatch.setattr(registrar, "Future", lambda: futures.append(1) or Future())
     write(client, 50)
     assert not futures
     await asyncio.to_thread(background.finish, client, 50)
@@ -188,10 +200,111 @@ async def test_a_write_that_nobody_waits_for_needs_no_future(node, client, monke
 
 
 @pytest.mark.parametrize("error", [None, Draining("bye")])
-def test_an_end_reaches_earlier_and_later_futures(error):
-    ending = background.Ending()
+def test_an_end_reaches_earlier_and_later_futures(error, monkeypatch):
+    monkeypatch.setattr(registrar, "_submit", lambda *_: None)
+    session = Session(RendezvousContext("r"))
+    spec = BranchSpec("posts", branch_id="b")
+    ending = registrar.Registration(Client("127.0.0.1:1"), session, spec, is_urgent=False)
     cancelled, earlier = ending.future(), ending.future()
     assert cancelled.cancel()
     assert not earlier.done()
     ending.end(error)
     assert earlier.exception(0) is ending.future().exception(0) is error
+
+
+@contextmanager
+def one_batch():
+    """Holds the background thread, so that the writes in the block leave together."""
+    is_over = threading.Event()
+    background.thread.call_at(-math.inf, is_over.wait, 30)
+    try:
+        yield
+    finally:
+        is_over.set()
+
+
+async def test_the_writes_of_a_request_share_a_call_until_one_is_refused(node, client, caplog):
+    node.script["RegisterBranches"].append(InvalidArgument("one of them"))
+    node.script["RegisterBranch"].extend([None, InvalidArgument("this one")])
+    tracker = WriteTracker(client, "posts", regions=["eu"])
+    with client.request() as request, one_batch():
+        for name in "abc":
+            with tracker.track(bool, branch_id=name):
+                pass
+    await asyncio.to_thread(background.finish, client, 50)
+    together, *single = node.received
+    assert [one.branch_id for one in together.branches] == ["a", "b", "c"]
+    assert [one.branch.branch_id for one in single] == ["a", "b", "c"]
+    assert request.context.unacknowledged == ("b",)
+    assert request.context.min_revision == node.revision
+    assert caplog.messages == [registrar.NOT_REGISTERED % ("b", "this one")]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_writes_beyond_the_limit_of_calls_wait_for_their_turn(
+    node, client, monkeypatch, caplog, is_closed
+):
+    monkeypatch.setattr(batches, "CALLS_MAX", 3)
+    if is_closed:
+        await close(client)
+    with one_batch():
+        write(client, 10)
+    await asyncio.to_thread(background.finish, client, 50)
+    assert not background.running(client)
+    assert (len(node.received), len(caplog.messages)) == ((0, 10) if is_closed else (10, 0))
+    assert all(len(batch.items) <= 3 for batch in node.batches)
+
+
+async def test_a_full_queue_refuses_writes_and_keeps_them_in_the_context(
+    node, client, monkeypatch, caplog
+):
+    monkeypatch.setattr(batches, "QUEUED_MAX", 2)
+    with one_batch():
+        write(client, 2)
+        with client.request() as request, WriteTracker(client, "posts", regions=["eu"]).track(bool):
+            pass
+    await asyncio.to_thread(background.finish, client, 50)
+    assert len(node.received) == 2
+    (refused,) = request.context.unacknowledged
+    assert [refused in one for one in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("pipeline", [True, False])
+async def test_hooks_see_each_attempt_of_the_background_in_its_request(node, brisk, pipeline):
+    seen = []
+
+    class Noting(Hooks):
+        def attempt_started(self, fact):
+            seen.append((fact.number, current_session().request_id))
+
+        def attempt_ended(self, fact):
+            seen.append((fact.number, type(fact.error)))
+
+    node.script["RegisterBranch"].append(Draining("bye"))
+    retry = replace(brisk, attempt_s_max=60)
+    async with AsyncClient(node.address, retry=retry, hooks=Noting(), pipeline=pipeline) as client:
+        with client.request("r"), WriteTracker(client, "posts", regions=["eu"]).track(bool):
+            pass
+    assert seen == [(1, "r"), (1, Draining), (2, "r"), (2, type(None))]
+
+
+@pytest.mark.parametrize("starts_threads", [True, False])
+async def test_finish_includes_the_close_of_a_rejected_write(
+    node, client, monkeypatch, starts_threads
+):
+    """Python 3.12 starts no thread at the exit."""
+    start = threading.Thread.start
+
+    def start_unless_worker(thread):
+        if thread.name == "rendezvous-worker":
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+        start(thread)
+
+    if not starts_threads:
+        monkeypatch.setattr(threading.Thread, "start", start_unless_worker)
+    tracker = WriteTracker(client, "posts", regions=["eu"])
+    with client.request(), one_batch(), pytest.raises(KeyError), tracker.track(bool) as branch_id:
+        raise KeyError("rejected")
+    await asyncio.to_thread(background.finish, client, 50)
+    registered, closed = node.received
+    assert registered.branch.branch_id == closed.closes[0].branch_id == branch_id

@@ -1,4 +1,4 @@
-"""Converts the answers of nodes to the values in `results`.
+"""Translates between values and messages: requests first, then answers, then the table of methods.
 
 An enum value that this version does not know is an error wherever it could pass for "nothing is
 open". Where it is only shown to people, it becomes None.
@@ -7,9 +7,10 @@ open". Where it is only shown to people, it becomes None.
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -20,9 +21,15 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
 from rendezvous_raft.client._errors import error_from_failure
-from rendezvous_raft.errors import InternalError
+from rendezvous_raft.client._policy import CallKind
+from rendezvous_raft.client.arguments import BranchSpec, check_names, check_revision, checked_id
+from rendezvous_raft.context import Session
+from rendezvous_raft.errors import InternalError, LimitExceeded
+from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.types import (
     BranchKind,
+    Consistency,
     Role,
     Standing,
     Status,
@@ -33,6 +40,23 @@ from rendezvous_raft.types import (
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.protection import SecurityStatus
+
+REQUEST_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX - 128
+"""Largest request message. The difference leaves room for the timeouts, which are set later, and
+for the `ExecuteRequest` that may wrap the message. gRPC would answer a larger message by breaking
+the stream, and with it every other write on that stream."""
+
+CONSISTENCIES = {
+    None: types.CONSISTENCY_UNSPECIFIED,
+    Consistency.SESSION: types.CONSISTENCY_SESSION,
+    Consistency.LINEARIZABLE: types.CONSISTENCY_LINEARIZABLE,
+    Consistency.LOCAL: types.CONSISTENCY_LOCAL,
+}
+LISTED_STATUSES = {
+    None: types.STATUS_UNSPECIFIED,
+    Status.OPEN: types.STATUS_OPEN,
+    Status.CLOSED: types.STATUS_CLOSED,
+}
 
 _APPLY_LAG_MAX = 10_000
 """Committed entries that a healthy node of release 294f089 may still have to apply."""
@@ -82,6 +106,8 @@ _VERDICTS = {
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 
+AnswerT = TypeVar("AnswerT", bound=Message)
+ResultT = TypeVar("ResultT")
 EnumT = TypeVar("EnumT")
 
 
@@ -90,6 +116,119 @@ class HasIdentity(Protocol):
 
     cluster_identity: int
     """Identity of the cluster to which the revision belongs. 0: not known."""
+
+
+# Requests
+
+
+def fill_branch(
+    branch: pb.BranchSpec, spec: BranchSpec, session: Session | None, ids: IdFactory
+) -> str:
+    """Fills the message of a branch, and returns its id. Chooses a missing id and zone."""
+    # In place, and without empty fields: a message that is passed to another one is copied.
+    branch.branch_id = branch_id = (
+        ids.branch_id(spec.service)
+        if spec.branch_id is None
+        else checked_id("branch_id", spec.branch_id)
+    )
+    branch.service = spec.service or ""
+    if spec.regions is not None:  # pyright: ignore[reportUnnecessaryComparison]
+        branch.regions.extend(check_names("regions", spec.regions))
+    if spec.monitored is not None:  # pyright: ignore[reportUnnecessaryComparison]
+        branch.monitored = spec.monitored
+    if zone := (session and session.zone) if spec.zone is None else spec.zone:
+        branch.zone = zone
+    if spec.tag:
+        branch.tag = spec.tag
+    if spec.parent_branch_id:
+        branch.parent_branch_id = spec.parent_branch_id
+    if spec.locator:
+        branch.locator = spec.locator
+    return branch_id
+
+
+def freshness(
+    session: Session | None, min_revision: int | None, consistency: Consistency | None
+) -> dict[str, Any]:
+    """Returns the fields of a read that say how fresh its answer must be.
+
+    Args:
+        session: The context if the read belongs to its request. Then only the cluster of the
+            context answers, as of the revision that the request has seen.
+        min_revision: Replaces the revision of the context.
+        consistency: None: the node decides. It answers from its own state if it has a revision to
+            reach, and else asks the leader.
+
+    Raises:
+        InvalidArgument: `min_revision` is not a revision.
+    """
+    if min_revision is None:
+        min_revision = 0 if session is None else session.min_revision
+    return {
+        "min_revision": check_revision("min_revision", min_revision),
+        "cluster_identity": 0 if session is None else int(session.cluster_identity or "0", 16),
+        "consistency": CONSISTENCIES[consistency],
+    }
+
+
+def described_scope(scope: results.ScopeDescription | None) -> types.Scope | None:
+    """Builds the message of a scope."""
+    if scope is None:
+        return None
+    return types.Scope(
+        services=check_names("services", scope.services),
+        region=scope.region,
+        tag=scope.tag,
+        zone=scope.zone,
+        waiter_service=scope.waiter_service,
+        wait_dependencies=scope.wait_dependencies,
+    )
+
+
+def duration(value_s: float) -> Duration:
+    """Builds the message of a duration."""
+    whole = int(value_s)
+    return Duration(seconds=whole, nanos=int((value_s - whole) * 1e9))
+
+
+def set_duration(request: Message, name: str, value_s: float) -> None:
+    field_value: Duration = getattr(request, name)
+    field_value.seconds = whole = int(value_s)
+    field_value.nanos = int((value_s - whole) * 1e9)
+
+
+def check_size(request: Message) -> int:
+    """Returns the size of a message that gRPC can send. Its own error looks like a lost connection.
+
+    Raises:
+        LimitExceeded: The message is too large. The error names its largest field.
+    """
+    size_bytes = request.ByteSize()
+    if size_bytes <= REQUEST_BYTES_MAX:
+        return size_bytes
+    field_name = _largest_field(request)
+    raise LimitExceeded(
+        f"{field_name}: this field makes the request {size_bytes} bytes large;"
+        f" at most {REQUEST_BYTES_MAX} bytes are allowed (grpc_message_bytes_max)",
+        details={
+            "field": field_name,
+            "limit": "grpc_message_bytes_max",
+            "value": str(size_bytes),
+        },
+    )
+
+
+def _largest_field(request: Message) -> str:
+    sizes_without: dict[str, int] = {}
+    for descriptor, _ in request.ListFields():
+        rest = type(request)()
+        rest.CopyFrom(request)
+        rest.ClearField(descriptor.name)
+        sizes_without[descriptor.name] = rest.ByteSize()
+    return min(sizes_without, key=sizes_without.__getitem__)
+
+
+# Answers
 
 
 def registered_request(answer: pb.RegisterRequestResponse) -> results.RegisterRequestResult:
@@ -491,3 +630,101 @@ def seconds_of(duration: Duration) -> float:
 def time_of(timestamp: Timestamp) -> dt.datetime:
     """Converts a timestamp to an aware `datetime` in UTC."""
     return _EPOCH + dt.timedelta(0, timestamp.seconds, timestamp.nanos // 1_000)
+
+
+# Methods
+
+
+@dataclass(frozen=True, slots=True)
+class Method(Generic[AnswerT, ResultT]):
+    """A gRPC method: where to send the request, and how to read the answer."""
+
+    service: str
+    name: str
+    answer: type[AnswerT]
+    convert: Callable[[AnswerT], ResultT]
+    """Turns the answer into the value that the client returns."""
+    kind: CallKind
+    execute_field: str = ""
+    """Name of the call in `ExecuteItem` and `ExecuteResult`. Empty: it cannot share a stream."""
+    is_write: bool = False
+    """Whether `kind` is `WRITE`. Reading a member from its enum is slow in Python 3.11."""
+
+    @property
+    def path(self) -> str:
+        """The HTTP/2 path of the method."""
+        return f"/rendezvous.v1.{self.service}/{self.name}"
+
+
+def _read(
+    name: str, answer: type[AnswerT], convert: Callable[[AnswerT], ResultT], execute_field: str = ""
+) -> Method[AnswerT, ResultT]:
+    return Method("MetadataService", name, answer, convert, CallKind.READ, execute_field)
+
+
+def _write(
+    name: str, answer: type[AnswerT], convert: Callable[[AnswerT], ResultT], execute_field: str
+) -> Method[AnswerT, ResultT]:
+    return Method(
+        "MetadataService", name, answer, convert, CallKind.WRITE, execute_field, is_write=True
+    )
+
+
+def _admin(
+    name: str,
+    answer: type[AnswerT],
+    convert: Callable[[AnswerT], ResultT],
+    kind: CallKind = CallKind.NON_IDEMPOTENT,
+) -> Method[AnswerT, ResultT]:
+    return Method("AdminService", name, answer, convert, kind)
+
+
+REGISTER_REQUEST = _write(
+    "RegisterRequest", pb.RegisterRequestResponse, registered_request, "register_request"
+)
+REGISTER_BRANCH = _write(
+    "RegisterBranch", pb.RegisterBranchResponse, registered_branch, "register_branch"
+)
+REGISTER_BRANCHES = _write(
+    "RegisterBranches",
+    pb.RegisterBranchesResponse,
+    registered_branches,
+    "register_branches",
+)
+CLOSE_BRANCH = _write("CloseBranch", pb.CloseBranchResponse, closed_branch, "close_branch")
+CLOSE_BRANCHES = _write(
+    "CloseBranches", pb.CloseBranchesResponse, closed_branches, "close_branches"
+)
+EXECUTE_PATH = "/rendezvous.v1.MetadataService/Execute"
+"""The stream on which writes, waits and checks travel together."""
+
+WAIT_REQUEST = _read("WaitRequest", pb.WaitRequestResponse, waited, "wait_request")
+CHECK_REQUEST = _read("CheckRequest", pb.CheckRequestResponse, checked, "check_request")
+CHECK_BY_REGIONS = _read(
+    "CheckRequestByRegions", pb.CheckRequestByRegionsResponse, checked_by_regions
+)
+FETCH_DEPENDENCIES = _read("FetchDependencies", pb.FetchDependenciesResponse, dependencies)
+DESCRIBE_REQUEST = _read("DescribeRequest", pb.DescribeRequestResponse, described)
+LIST_REQUESTS = _read("ListRequests", pb.ListRequestsResponse, listed)
+SUBSCRIBE = _read("Subscribe", pb.SubscribeResponse, subscription_events)
+WATCH_REQUEST = _read("WatchRequest", pb.WatchRequestResponse, watched)
+
+CLUSTER_STATUS = _admin("GetClusterStatus", admin.GetClusterStatusResponse, cluster, CallKind.READ)
+DIGEST = _admin("GetDigest", admin.GetDigestResponse, digest, CallKind.READ)
+TAKE_SNAPSHOT = _admin("TakeSnapshot", admin.TakeSnapshotResponse, snapshot)
+SAVE_SNAPSHOT = _admin("SaveSnapshot", admin.SaveSnapshotResponse, snapshot_part, CallKind.READ)
+TRANSFER_LEADERSHIP = _admin("TransferLeadership", admin.TransferLeadershipResponse, successor)
+INIT_CLUSTER = _admin("InitCluster", admin.InitClusterResponse, founded)
+LIST_SERVICES = _admin("ListServices", admin.ListServicesResponse, lambda page: page, CallKind.READ)
+SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answer, CallKind.READ)
+BRANCH_USES = _admin(
+    "CountBranchUses", admin.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
+)
+CONSOLE_VIEW = _admin(
+    "GetConsoleView", admin.GetConsoleViewResponse, lambda answer: answer, CallKind.READ
+)
+FORGET_SERVICE = _admin(
+    "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
+)
+ADD_MEMBER = _admin("AddMember", admin.AddMemberResponse, nothing)
+REMOVE_MEMBER = _admin("RemoveMember", admin.RemoveMemberResponse, nothing)

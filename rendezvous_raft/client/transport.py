@@ -6,6 +6,11 @@ sends them through `SyncTransport`, which has the same methods. They differ only
 Writes, waits and checks travel on the shared stream of their endpoint (`_pipeline.py`). Other calls
 are unary, and so are all calls where that stream cannot work. A connection opens when a call first
 needs it. All threads and event loops of a process share it. After a fork, the child opens its own.
+
+gRPC also has an interface for asyncio, `grpc.aio`. The SDK does not use it: a process that has used
+it cannot fork, and each of its channels belongs to one event loop. Web servers and task queues fork
+workers, and some applications run a new event loop for each event. So the asynchronous client uses
+the same channels as the synchronous one. gRPC's threads wait for the answers and wake the loop.
 """
 
 from __future__ import annotations
@@ -17,16 +22,16 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import AsyncGenerator, Generator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import background
-from rendezvous_raft.client._calls import SAVE_SNAPSHOT, AnswerT, Call, Method, ResultT
+from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._connections import (
     STREAM_S_MAX,
     Connection,
@@ -35,9 +40,9 @@ from rendezvous_raft.client._connections import (
     not_sent,
 )
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
-from rendezvous_raft.client._event_loop import MessageStream, StreamCall, finish, result_of
-from rendezvous_raft.client._pipeline import Item, Pipeline
-from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind, Routes
+from rendezvous_raft.client._messages import SAVE_SNAPSHOT, AnswerT, Method, ResultT
+from rendezvous_raft.client._pipeline import Item, Pipeline, StreamCall
+from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -46,11 +51,26 @@ from rendezvous_raft.errors import (
     Unauthenticated,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
-from rendezvous_raft.settings.inputs import parse_list
+from rendezvous_raft.settings.inputs import parse_bool, parse_list
 from rendezvous_raft.settings.urls import hide_passwords
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import ClientTlsFiles, WatchedFiles
+
+__all__ = [
+    "CHANNEL_OPTIONS",
+    "AnswerT",
+    "AsyncTransport",
+    "Attempt",
+    "Call",
+    "CallKind",
+    "Method",
+    "ResultT",
+    "SyncTransport",
+    "error_from_call",
+    "has_green_threads",
+]
+"""What other packages need, such as the test kit, which replaces the transport of its clients."""
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.enable_retries", 0),  # `_policy.py` retries; two layers of retries would multiply
@@ -74,6 +94,10 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
+READ_AHEAD = 4
+"""Messages that wait for the event loop. Their thread reads no more until the loop takes one."""
+LOOP_CHECK_S = 60.0
+"""How often a thread looks whether the event loop that it waits for was closed."""
 
 _ENDPOINT = re.compile(r"(\[[0-9a-fA-F:.%]+\]|[^\s/:@\[\]]+):(?P<port>[0-9]{1,5})")
 
@@ -100,6 +124,30 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
                 f" not {hide_passwords(endpoint)!r:.200}",
             )
     return parsed
+
+
+def switch_from(environ: Mapping[str, str], name: str, *, default: bool) -> bool:
+    """Returns the value of an environment variable that is true or false.
+
+    Raises:
+        InvalidArgument: It is something else.
+    """
+    text = environ.get(name, "").strip()
+    try:
+        return parse_bool(text) if text else default
+    except ValueError as error:
+        raise InvalidArgument.for_field(name, str(error)) from None
+
+
+def credentials_from(environ: Mapping[str, str]) -> ClientTlsFiles | None:
+    """Returns the TLS files that environment variables name, or None for plain text."""
+    names = ("tls_ca", "tls_cert", "tls_key")
+    files = {name: environ.get(f"RENDEZVOUS_{name.upper()}", "") for name in names}
+    if not any(files.values()):
+        return None
+    from rendezvous_raft.tls.client_files import ClientTlsFiles  # noqa: PLC0415 - rarely needed
+
+    return ClientTlsFiles(**files)
 
 
 class Transport:
@@ -181,6 +229,46 @@ class Transport:
             self._raise_if_closed()
             raise
 
+    def start_shared(
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, wake: Callable[[], object]
+    ) -> Item[AnswerT] | None:
+        """Puts a call on the shared stream. Only for the background thread, which also runs `wake`.
+
+        Returns None if the call must travel alone.
+        """
+        if (pipeline := self._pipeline_for(call.method, attempt.endpoint)) is None:
+            return None
+        item = Item(call, attempt, wake, background.thread)
+        pipeline.submit(item)
+        pipeline.flush_soon(background.thread)
+        return item
+
+    def start_alone(
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, wake: Callable[[], object]
+    ) -> Callable[[], AnswerT]:
+        """Starts a unary call, after which the background thread runs `wake`.
+
+        Returns a function that `wake` must call. It returns the answer, or raises the error.
+        """
+        with ExitStack() as stack:
+            stub, timeout_s = stack.enter_context(self._alone(call, attempt))
+            sent = stub.future(call.request, timeout=timeout_s)
+            using = stack.pop_all()
+
+        def answer() -> AnswerT:
+            with using:
+                response = sent.result()
+            self._note_shards(call, attempt, sent)
+            return response
+
+        sent.add_done_callback(lambda _: background.thread.call_soon(wake))
+        return answer
+
+    @property
+    def node_delay_s(self) -> float:
+        """How long the node that has answered last delays the writes that nobody waits for."""
+        return self._here().node_delay_s
+
     def _note_shards(self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: object) -> None:
         """Gives the router the map from the answer to a unary write."""
         if call.method.is_write and self.router is not None:
@@ -258,7 +346,7 @@ class AsyncTransport(Transport):
         if pipeline := self._pipeline_for(call.method, attempt.endpoint):
             loop = asyncio.get_running_loop()
             ended: asyncio.Future[None] = loop.create_future()
-            item = Item(call, attempt, partial(finish, ended), loop)
+            item = Item(call, attempt, partial(_finish, ended), loop)
             pipeline.submit(item)
             pipeline.flush_soon(loop)
             try:
@@ -270,7 +358,7 @@ class AsyncTransport(Transport):
                 return answer
         with self._alone(call, attempt) as (stub, timeout_s):
             sent = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
-            response = await result_of(sent)
+            response = await _result_of(sent)
         self._note_shards(call, attempt, sent)
         return response
 
@@ -284,7 +372,7 @@ class AsyncTransport(Transport):
         """
         with self._here().connection(endpoint, is_long=True) as connection:
             call = self._open_stream(connection, method, request)
-            messages = MessageStream(call)
+            messages = _MessageStream(call)
             try:
                 with self._streaming(connection, call, method, endpoint):
                     async for message in messages:
@@ -371,6 +459,86 @@ class SyncTransport(Transport):
     def close(self) -> None:
         """Closes all connections. Calls in progress fail."""
         self._close()
+
+
+async def _result_of(call: grpc.Future[AnswerT]) -> AnswerT:
+    """Waits for the answer of a unary call. Cancels the call if the task is cancelled.
+
+    Raises:
+        grpc.RpcError: The call failed.
+    """
+    loop = asyncio.get_running_loop()
+    done = loop.create_future()
+
+    def wake(_: object) -> None:
+        with suppress(RuntimeError):  # the loop was closed, so nobody waits
+            loop.call_soon_threadsafe(_finish, done)
+
+    call.add_done_callback(wake)
+    try:
+        await done
+    finally:
+        if not done.done() or done.cancelled():
+            call.cancel()
+    return call.result()
+
+
+def _finish(done: asyncio.Future[None]) -> None:
+    """Wakes the task that waits for a future, unless it was cancelled."""
+    if not done.done():
+        done.set_result(None)
+
+
+class _MessageStream(Generic[AnswerT]):
+    """The messages of a response stream, for one event loop. A thread waits for them."""
+
+    def __init__(self, call: StreamCall[AnswerT]) -> None:
+        self._call = call
+        self._loop = asyncio.get_running_loop()
+        self._arrived: asyncio.Queue[AnswerT | grpc.RpcError | None]
+        self._arrived = asyncio.Queue(READ_AHEAD + 2)  # one more message, and the end
+        self._room = threading.Semaphore(READ_AHEAD)
+        threading.Thread(target=self._read, name="rendezvous-stream", daemon=True).start()
+
+    def __aiter__(self) -> _MessageStream[AnswerT]:
+        return self
+
+    async def __anext__(self) -> AnswerT:
+        """Waits for the next message. Raises `grpc.RpcError` if the stream broke."""
+        message = await self._arrived.get()
+        self._room.release()
+        if message is None:
+            raise StopAsyncIteration
+        if isinstance(message, grpc.RpcError):
+            raise message
+        return message
+
+    def cancel(self) -> None:
+        """Ends the stream and its thread."""
+        self._call.cancel()
+        self._room.release()
+
+    def _read(self) -> None:
+        try:
+            self._read_all()
+        finally:
+            self.cancel()
+
+    def _read_all(self) -> None:
+        end: grpc.RpcError | None = None
+        with suppress(RuntimeError):  # the loop was closed, so nobody reads
+            try:
+                for message in self._call:
+                    self._hand_over(message)
+                    while not self._room.acquire(timeout=LOOP_CHECK_S):
+                        if self._loop.is_closed():
+                            return
+            except grpc.RpcError as error:
+                end = error
+            self._hand_over(end)
+
+    def _hand_over(self, message: AnswerT | grpc.RpcError | None) -> None:
+        self._loop.call_soon_threadsafe(self._arrived.put_nowait, message)
 
 
 def _open_channel(credentials: grpc.ChannelCredentials | None, endpoint: str) -> grpc.Channel:

@@ -1,0 +1,252 @@
+"""Hands the registrations that nobody waits for to the stream of a client, in batches.
+
+A writer only appends a record to a queue. One timer for the whole batch makes the background thread
+turn the records into calls, one for each request, and put them on the stream. The same thread takes
+the answers and ends the records. A call that fails follows the retry policy like any other, with
+a timer in place of a pause. So a registration has no thread, coroutine, future or result.
+
+During an outage the queue grows, and the writers notice nothing.
+"""
+# ruff: noqa: SLF001 - this module is a part of the clients
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client import _messages, background
+from rendezvous_raft.client._calls import Call
+from rendezvous_raft.client.arguments import BranchSpec
+from rendezvous_raft.context import Session
+from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName
+from rendezvous_raft.types import identity_text
+
+if TYPE_CHECKING:
+    from rendezvous_raft.client._async_client import AsyncClient
+    from rendezvous_raft.client._sync_client import Client
+
+REGISTRATION_S = 60.0
+"""How long the client tries to register a branch."""
+CALLS_MAX = 900
+"""Calls of one client that are in progress, except those for which a writer waits."""
+QUEUED_MAX = 100_000
+"""Branches of one client that wait for a call."""
+BRANCHES_MAX = 128
+"""Branches in one call. It stays within the limits of a call if each has the most regions."""
+
+
+class Branch(Protocol):
+    """The record of a registration. Its session names the branch already."""
+
+    client: Client | AsyncClient
+    session: Session
+    spec: BranchSpec
+    variables: Context
+    """The context variables of the writer, for hooks, interceptors and logs."""
+
+    def end(self) -> None:
+        """Notes that the branch is registered."""
+
+
+BranchT = TypeVar("BranchT", bound=Branch)
+
+
+class Batches(Generic[BranchT]):
+    """The registrations of one client. Thread-safe. No method blocks.
+
+    Only the background thread takes branches from the queue and counts the calls, so it has no
+    lock. It refers to the client only through the branches, and does not keep an idle one alive.
+
+    Args:
+        fail: Ends branches that were not registered.
+    """
+
+    def __init__(self, fail: Callable[[list[BranchT], Exception], None]) -> None:
+        self._fail = fail
+        self.request_ids: set[str] = set()
+        """The requests of the next batch, and perhaps some whose branches have just left."""
+        self._queue: deque[BranchT] = deque()
+        self._calls = 0
+        self._is_full = False
+        """Whether branches wait for the end of a call."""
+        self._due_at = math.inf
+        self._sent_at = -math.inf
+        background.finish_at_exit()
+
+    def add(self, branch: BranchT, *, is_urgent: bool) -> None:
+        """Sends a branch with the next batch, or at once if its writer waits for the answer.
+
+        The first branch after a quiet time leaves at once too. Later ones gather for half as long
+        as the node would delay them.
+        """
+        if len(self._queue) >= QUEUED_MAX and not is_urgent:
+            self._fail([branch], Overloaded(f"not sent: {QUEUED_MAX} other calls are in progress"))
+            return
+        try:
+            if is_urgent or self._due_at == math.inf:
+                background.thread.start()
+        except RuntimeError as error:  # The process has reached its limit of threads.
+            self._fail([branch], Overloaded(f"not sent: {error}"))
+            return
+        background.pending[branch] = branch.client
+        if is_urgent:
+            background.thread.call_soon(partial(self._start, [branch], is_urgent=True))
+            return
+        self._queue.append(branch)
+        self.request_ids.add(branch.session.request_id)
+        if self._due_at == math.inf:
+            self.send_by(self._sent_at + branch.client._transport.node_delay_s / 2)
+
+    def send_by(self, when_s: float) -> None:
+        """Sends the next batch at this monotonic time, or earlier."""
+        if when_s < self._due_at:
+            try:
+                self._due_at = when_s
+                background.gathering.add(self)
+                background.thread.call_at(when_s, self._send)
+            except BaseException:  # such as from a signal handler
+                self._due_at = math.inf
+                raise
+
+    def _send(self) -> None:
+        background.gathering.discard(self)
+        self.request_ids.clear()
+        self._due_at = math.inf  # before the queue is read, so that a later branch sets a timer
+        if self._queue:
+            self._sent_at = time.monotonic()
+        by_request: dict[Session, list[BranchT]] = {}
+        for _ in range(len(self._queue)):
+            if self._calls + len(by_request) >= CALLS_MAX:
+                self._is_full = True
+                break
+            branch = self._queue.popleft()
+            branches = by_request.setdefault(branch.session, [])
+            branches.append(branch)
+            if len(branches) == BRANCHES_MAX:
+                self._start(by_request.pop(branch.session))
+        for branches in by_request.values():
+            self._start(branches)
+
+    def _start(self, branches: list[BranchT], *, is_urgent: bool = False) -> None:
+        self._calls += 1
+        _Sending(branches, self._end, is_urgent=is_urgent).resume()
+
+    def _end(self, branches: list[BranchT], error: Exception | None) -> None:
+        self._calls -= 1
+        if self._is_full:
+            self._is_full = False
+            self.send_by(0.0)
+        if len(branches) > 1 and isinstance(error, RendezvousError) and not error.retryable:
+            for branch in branches:  # the node may have refused only one of them
+                background.thread.call_soon(self._start, [branch])
+            return
+        if error is not None:
+            self._fail(branches, error)
+        for branch in branches:
+            if error is None:
+                branch.end()
+            background.pending.pop(branch, None)
+
+
+class _Sending(Generic[BranchT]):
+    """The call that registers some branches of one request: `Client._call` as a callback."""
+
+    __slots__ = ("_answer", "_attempt", "_branches", "_call", "_end", "_is_urgent", "_report_end")
+
+    def __init__(
+        self,
+        branches: list[BranchT],
+        end: Callable[[list[BranchT], Exception | None], None],
+        *,
+        is_urgent: bool,
+    ) -> None:
+        self._branches, self._end, self._is_urgent = branches, end, is_urgent
+        self._call: Call[Any, Any] | None = None
+        self._answer: Callable[[], Any] | None = None
+        """Returns the answer to the attempt in flight. None: there is no such attempt."""
+        self._report_end: Callable[[RendezvousError | None], None] | None = None
+
+    def resume(self) -> None:
+        """Continues the call: at its start, when an attempt has ended, and after a pause."""
+        self._branches[0].variables.run(self._resume)
+
+    def _resume(self) -> None:
+        client = self._branches[0].client
+        try:
+            if (call := self._call) is None:
+                client._check_open()
+                call = self._call = self._new_call(client)
+                self._attempt = call.start(client._routes)
+            try:
+                if (answer := self._advance(client, call)) is None:
+                    return
+            except RendezvousError as error:
+                self._retry(client, call, error)
+                return
+            self._succeed(client, call, answer)
+        except Exception as error:  # noqa: BLE001 - the branches get it
+            self._end(self._branches, error)
+        else:
+            self._end(self._branches, None)
+
+    def _new_call(self, client: Client | AsyncClient) -> Call[Any, Any]:
+        session, fill = self._branches[0].session, _messages.fill_branch
+        timeout_s = client._default_timeout_s if self._is_urgent else REGISTRATION_S
+        call: Call[Any, Any]
+        if len(self._branches) == 1:
+            one = pb.RegisterBranchRequest(request_id=session.request_id)
+            ids = [fill(one.branch, self._branches[0].spec, session, client._ids)]
+            call = Call(_messages.REGISTER_BRANCH, one, timeout_s)
+        else:
+            many = pb.RegisterBranchesRequest(request_id=session.request_id)
+            ids = [fill(many.branches.add(), b.spec, session, client._ids) for b in self._branches]
+            call = Call(_messages.REGISTER_BRANCHES, many, timeout_s)
+        call.registers, call.may_delay = tuple(ids), not self._is_urgent
+        return call
+
+    def _advance(self, client: Client | AsyncClient, call: Call[Any, Any]) -> Any:
+        """Returns the answer, or sends the call and returns None."""
+        take_answer, self._answer = self._answer, None
+        if take_answer is None:
+            if client._hooks is not None:
+                self._report_end = call.report(self._attempt, client._hooks)
+            if item := client._transport.start_shared(call, self._attempt, self.resume):
+                self._answer = item.answer
+                return None
+        elif (answer := take_answer()) is not None:
+            return answer
+        self._answer = client._transport.start_alone(call, self._attempt, self.resume)
+        return None
+
+    def _retry(
+        self, client: Client | AsyncClient, call: Call[Any, Any], error: RendezvousError
+    ) -> None:
+        if self._report_end is not None:
+            self._report_end(error)
+        client._transport.excuse_refusal(error, call.sent_at)
+        try:
+            self._attempt = call.retry(self._attempt, error, is_closed=client._transport.closed)
+        except RendezvousError as final:
+            call.fail(final)
+            raise
+        background.thread.call_at(call.sent_at, self.resume)
+
+    def _succeed(self, client: Client | AsyncClient, call: Call[Any, Any], answer: Any) -> None:
+        if self._report_end is not None:
+            self._report_end(None)
+        call.answered(self._attempt)
+        self._branches[0].session.acknowledge(
+            call.registers,
+            revision=answer.revision,
+            cluster_identity=identity_text(answer.cluster_identity),
+        )
+        if answer.unannounced or answer.HasField("node_time"):
+            with suppress(UnknownName):  # The branch is registered, and its readers get the error.
+                client._mistakes.check(call.method.convert(answer))
