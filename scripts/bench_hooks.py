@@ -23,11 +23,11 @@ from pathlib import Path
 import aiohttp
 
 from rendezvous_raft import AsyncClient
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.protocol.ids import IdFactory
 
 SERVICE, REGION = "posts", "us"
 QUERY = f"?service={SERVICE}&region={REGION}&timeout=30s"

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 from rendezvous_raft import AsyncClient, BranchNotFound, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
 from rendezvous_raft.monitor.primaries import OrderedPrimary, Primary, primary_types
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import WatchConfig
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.settings.inputs import suggestion
 

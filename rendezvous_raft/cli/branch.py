@@ -20,13 +20,13 @@ from rendezvous_raft.cli.session import (
     shared_options,
 )
 from rendezvous_raft.client import BranchSpec, CloseSpec
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.results import (
     CloseBranchesResult,
     CloseBranchResult,
     RegisterBranchesResult,
     RegisterBranchResult,
 )
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 
 

@@ -33,7 +33,6 @@ from rendezvous_raft.cli.session import (
     shared_options,
 )
 from rendezvous_raft.client import AsyncClient, CloseSpec
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.results import (
     BranchDescription,
     CheckResult,
@@ -47,6 +46,7 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.context import current_context, use_context
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.protocol.shard_map import HOME, Shard
 from rendezvous_raft.types import Consistency, Status, identity_text

@@ -10,24 +10,22 @@ import re
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client._ids import IdFactory
-from rendezvous_raft.client._policy import Routes
-from rendezvous_raft.client.arguments import OnMissing
-from rendezvous_raft.client.checks import check_policy
+from rendezvous_raft.client.arguments import OnMissing, check_policy
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.instrument.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
+from rendezvous_raft.protocol.ids import IdFactory
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
 
 _ids = IdFactory()
-_routers: list[ref[Routes]] = []
+_routers: list[ref[Any]] = []
 """Of the clients of the instrumentors, which will register the writes of new requests."""
 
 

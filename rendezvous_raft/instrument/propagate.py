@@ -275,7 +275,7 @@ def _connect_async(trusted: Pattern, original: Hook, *arguments: Any, **options:
 
 def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[str] | None:
     """Returns a match if a channel of gRPC leads to a host that may see the context."""
-    from rendezvous_raft.client._transport import CHANNEL_OPTIONS
+    from rendezvous_raft.client.transport import CHANNEL_OPTIONS
 
     # Targets are `posts:50051`, `dns:posts:50051` or `dns://8.8.8.8/posts:50051`.
     address = re.sub(r"^(dns|ipv4|ipv6|xds):(//[^/]*/)?", "", arguments["target"])

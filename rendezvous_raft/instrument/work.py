@@ -18,9 +18,7 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client._ids import IdFactory, branch_prefix
-from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
-from rendezvous_raft.client.checks import check_policy, check_timeout
+from rendezvous_raft.client.arguments import BranchSpec, OnTimeout, check_policy, check_timeout
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.context.session import is_placeholder
 from rendezvous_raft.errors import (
@@ -31,6 +29,7 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.instrument import cluster
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.flavors import run_now

@@ -21,7 +21,6 @@ from random import Random
 from typing import Protocol
 
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import RendezvousContext, Session, use_context
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
@@ -29,6 +28,7 @@ from rendezvous_raft.lab.channels import Channel, ChannelError
 from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
 from rendezvous_raft.lab.traces import PostTrace
 from rendezvous_raft.propagation import context_headers, find_context
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tracking import registrar
 from rendezvous_raft.types import Consistency
 

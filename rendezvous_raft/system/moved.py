@@ -28,6 +28,7 @@ _PLACES = {
     "cli.bench_cluster": "lab.commands.cluster",
     "cli.demo": "lab.commands.demo",
     "cli.trials": "lab.commands.trials",
+    "client._ids": "protocol.ids",
     "config": "settings.addresses settings.loader settings.node",
     "devcluster.dev_store": "devcluster.store",
     "devcluster.store_process": "lab.stores.process",

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, LOST, Session, use_session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
@@ -25,6 +24,7 @@ from rendezvous_raft.errors import (
     UnknownName,
     VisibilityUnknown,
 )
+from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.tracking.flavors import resolved

@@ -21,11 +21,11 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import suppressed

@@ -22,11 +22,11 @@ from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.evidence import optional_counter
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.tracking.blocks import is_confirming, suppress

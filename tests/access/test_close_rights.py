@@ -10,7 +10,7 @@ from secured import until
 
 from rendezvous_raft import BranchNotFound, CloseSpec, PermissionDenied, Status
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client._ids import IdFactory
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 
 BOTH = ["eu", "us"]

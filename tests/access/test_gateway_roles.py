@@ -15,8 +15,8 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.admin_service_pb2_grpc import AdminServiceStub
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.api.authorization import CALLER_KEY
 from rendezvous_raft.server.gateway.process import Gateway

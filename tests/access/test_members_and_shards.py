@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 from rendezvous_raft import AsyncClient, InvalidArgument, PermissionDenied
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.client import MemberSpec
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.access.status import NO_LIST
 from rendezvous_raft.server.build import build_server

@@ -13,8 +13,8 @@ import pytest
 from rendezvous_raft import AsyncClient
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2_grpc import MetadataServiceStub
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.build import build_server
 from rendezvous_raft.server.gateway.process import Gateway

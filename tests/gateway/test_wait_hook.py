@@ -9,9 +9,9 @@ import pytest
 from routing_world import id_in, metric, until, waits_at
 from yarl import URL
 
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.context import LOST, RendezvousContext, Session
 from rendezvous_raft.monitor import close_visible_branches
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.server.api import wait_hook
 
 ids = IdFactory()

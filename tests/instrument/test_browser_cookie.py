@@ -20,7 +20,6 @@ from rendezvous_raft import (
     current_context,
     use_context,
 )
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import Session, current_session, prepare_switch
 from rendezvous_raft.context.lineage import Lineage
@@ -28,6 +27,7 @@ from rendezvous_raft.instrument import Rule
 from rendezvous_raft.instrument.instrumentor import Instrumentor
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.propagation import cookie
+from rendezvous_raft.protocol.ids import IdFactory
 
 pytestmark = pytest.mark.slow
 

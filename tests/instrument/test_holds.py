@@ -31,7 +31,6 @@ from rendezvous_raft import (
     current_context,
     use_context,
 )
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument import Rule, cluster, hold, hold_async
@@ -40,6 +39,7 @@ from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagatio
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.lab.stores.redis import RedisStore
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tracking.writes import Write
 
 pytestmark = pytest.mark.slow

@@ -9,10 +9,10 @@ import signal
 import pytest
 
 from rendezvous_raft import AsyncClient, RendezvousContext, Status, use_context
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.shards import running_shards
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import HOME, request_id_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

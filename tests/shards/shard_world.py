@@ -14,13 +14,13 @@ from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.core import invariants, snapshot
 from rendezvous_raft.node.calls import Freshness, SubscriptionKey
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.protocol.shard_map import HOME, request_id_in

@@ -9,10 +9,10 @@ from visibility_world import DAY, HOUR, MINUTE, outcome, sent, within
 
 from chaos.benches.virtual_time import advance, now_s
 from rendezvous_raft import ScopeDescription, Status
-from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.core import past
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, LookUpBranches, WantedBranch
 from rendezvous_raft.node.calls import NumberedRegistration
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 
 both_kinds_of_id = pytest.mark.parametrize("request_id", [None, "order-7"])
 ages = pytest.mark.parametrize("age", [11 * MINUTE, 3 * HOUR, 20 * DAY])

@@ -14,7 +14,6 @@ from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import AsyncClient, RendezvousContext, RendezvousError
 from rendezvous_raft.client._errors import error_from_failure
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.core import invariants, snapshot
@@ -22,6 +21,7 @@ from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.codec import COMMAND_VERSION

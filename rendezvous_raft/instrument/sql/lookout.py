@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.instrument.sql import notes, prepared
@@ -19,6 +18,7 @@ from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.dialects import batches
 from rendezvous_raft.instrument.sql.link import Link, Status
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.tracking.sources import Absence, Snapshot, Source, Witness
 from rendezvous_raft.tracking.writes import ledger
 

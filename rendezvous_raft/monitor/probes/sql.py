@@ -21,7 +21,6 @@ from itertools import chain
 from typing import Any, ClassVar
 from urllib.parse import unquote, urlsplit
 
-from rendezvous_raft.client._ids import branch_prefix
 from rendezvous_raft.monitor.ports import (
     Marker,
     PendingBranch,
@@ -31,6 +30,7 @@ from rendezvous_raft.monitor.ports import (
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.types import BranchId, Service
 
