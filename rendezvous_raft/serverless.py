@@ -15,7 +15,8 @@ from functools import wraps
 from typing import Any, Protocol, TypeAlias
 
 from rendezvous_raft.client import Client, background, evidence
-from rendezvous_raft.client.arguments import OnMissing, OnTimeout, wait_margin_s
+from rendezvous_raft.client.arguments import OnMissing, OnTimeout
+from rendezvous_raft.client.checks import wait_margin_s
 from rendezvous_raft.context import RendezvousContext, current_session, use_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import lambda_events

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _calls, _messages, arguments, results
+from rendezvous_raft.client import _calls, _messages, checks, results
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._messages import AnswerT, Method, ResultT, freshness
 from rendezvous_raft.client._policy import ANY, Attempt, Retries, RetryPolicy
@@ -36,10 +36,8 @@ from rendezvous_raft.client.arguments import (
     OnMissing,
     OnTimeout,
     Seconds,
-    check_names,
-    find_request,
-    optional_seconds,
 )
+from rendezvous_raft.client.checks import check_names, find_request, optional_seconds
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.client.transport import (
     AsyncTransport,
@@ -119,7 +117,7 @@ class AsyncClient:
         """The endpoints, nearest first."""
         self.region = region
         """The region that the caller runs in. Empty: not given."""
-        self._default_timeout_s = arguments.check_timeout("timeout", timeout)
+        self._default_timeout_s = checks.check_timeout("timeout", timeout)
         self._hooks = hooks
         self._ids = IdFactory()
         self._mistakes = Mistakes(strict_names=strict_names)
@@ -184,7 +182,7 @@ class AsyncClient:
         """
         if request_id is None:
             return RequestScope(self._new_request_id(), zone=zone, is_new=True)
-        return RequestScope(arguments.checked_id("request_id", request_id), zone=zone)
+        return RequestScope(checks.checked_id("request_id", request_id), zone=zone)
 
     def renew_connections(self) -> None:
         """Makes later calls open new connections. Calls in progress are not affected.
@@ -288,7 +286,7 @@ class AsyncClient:
             AlreadyExists: Another branch has this id.
             BranchNotFound: The parent is unknown.
         """
-        request_id, session = arguments.find_or_start_request(request_id, self._new_request_id)
+        request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
         spec = BranchSpec(
             service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
         )
@@ -332,7 +330,7 @@ class AsyncClient:
             AlreadyExists: One of the ids belongs to another branch.
             BranchNotFound: A parent is unknown.
         """
-        request_id, session = arguments.find_or_start_request(request_id, self._new_request_id)
+        request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
         request = pb.RegisterBranchesRequest(request_id=request_id)
         new = [
             _messages.fill_branch(request.branches.add(), s, session, self._ids) for s in branches
@@ -497,25 +495,23 @@ class AsyncClient:
             UnknownName: See `strict_names` of the client.
             VisibilityUnknown: Rendezvous cannot know whether the writes are visible.
         """
-        arguments.check_policy("on_timeout", on_timeout)
+        checks.check_policy("on_timeout", on_timeout)
         missing = _calls.missing_context(request_id, on_missing)
         if missing is not None:
             if self._hooks is not None:
                 self._hooks.context_missing()
             return missing
         request_id, session = find_request(request_id)
-        services = arguments.one_or_more(service, services)
+        services = checks.one_or_more(service, services)
         scope = types.Scope(
             services=services,
             region=self.region if region is None else region,
             tag=tag,
-            zone=arguments.waiter_zone(zone, services, session),
+            zone=checks.waiter_zone(zone, services, session),
             waiter_service=waiter_service,
             wait_dependencies=wait_dependencies,
         )
-        wait_s = (
-            _calls.WAIT_S_MAX if timeout is None else arguments.check_seconds("timeout", timeout)
-        )
+        wait_s = _calls.WAIT_S_MAX if timeout is None else checks.check_seconds("timeout", timeout)
         await_s = optional_seconds("await_registration", await_registration)
         parts = []
         for required in _calls.required_parts(session, required_branches):
@@ -531,7 +527,7 @@ class AsyncClient:
                 Call(
                     _messages.WAIT_REQUEST,
                     request,
-                    wait_s + arguments.wait_margin_s(wait_s) if wait_s else self._default_timeout_s,
+                    wait_s + checks.wait_margin_s(wait_s) if wait_s else self._default_timeout_s,
                     session=session,
                     requires=required,
                     wait_s=wait_s or None,
@@ -581,14 +577,14 @@ class AsyncClient:
             RequestExpired: The request was dropped after its time to live.
         """
         request_id, session = find_request(request_id)
-        services = arguments.one_or_more(service, services)
+        services = checks.one_or_more(service, services)
         request = pb.CheckRequestRequest(
             request_id=request_id,
             scope=types.Scope(
                 services=services,
                 region=self.region if region is None else region,
                 tag=tag,
-                zone=arguments.waiter_zone(zone, services, session),
+                zone=checks.waiter_zone(zone, services, session),
                 wait_dependencies=wait_dependencies,
             ),
             detailed=detailed,
@@ -861,8 +857,8 @@ class AsyncClient:
             region=self.region if region is None else region,
             tags=check_names("tags", tags),
             group=group,
-            resume_revision=arguments.check_revision("resume_revision", resume_revision),
-            cluster_identity=arguments.identity_number(resume_cluster),
+            resume_revision=checks.check_revision("resume_revision", resume_revision),
+            cluster_identity=checks.identity_number(resume_cluster),
             batches=True,
             observe_only=observe_only,
             shard=shard,
@@ -945,8 +941,8 @@ class AsyncClient:
             WrongCluster: The node belongs to another cluster.
         """
         request = admin.GetDigestRequest(
-            min_revision=arguments.check_revision("min_revision", min_revision),
-            cluster_identity=arguments.identity_number(cluster_identity),
+            min_revision=checks.check_revision("min_revision", min_revision),
+            cluster_identity=checks.identity_number(cluster_identity),
         )
         return await self._call(Call(_messages.DIGEST, request, self._timeout_s(timeout)))
 
@@ -1186,7 +1182,7 @@ class AsyncClient:
         """Returns the timeout of a call. The default excludes the time that the node may block."""
         if timeout is None:
             return self._default_timeout_s + (blocking_s or 0.0)
-        return arguments.check_timeout("timeout", timeout)
+        return checks.check_timeout("timeout", timeout)
 
     def _check_open(self) -> None:
         if self._transport.closed:

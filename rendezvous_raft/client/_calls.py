@@ -22,9 +22,8 @@ from rendezvous_raft.client.arguments import (
     Hooks,
     OnMissing,
     OnTimeout,
-    check_names,
-    check_policy,
 )
+from rendezvous_raft.client.checks import check_names, check_policy
 from rendezvous_raft.context import LOST, Session, current_session
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX, NodeLimits

@@ -22,7 +22,8 @@ from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.client._policy import CallKind
-from rendezvous_raft.client.arguments import BranchSpec, check_names, check_revision, checked_id
+from rendezvous_raft.client.arguments import BranchSpec
+from rendezvous_raft.client.checks import check_names, check_revision, checked_id
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InternalError, LimitExceeded
 from rendezvous_raft.protocol.ids import IdFactory

@@ -14,7 +14,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client import _calls, _messages, arguments
+from rendezvous_raft.client import _calls, _messages, checks
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._connections import Metadata
 from rendezvous_raft.client._errors import error_from_failure
@@ -112,7 +112,7 @@ class Relay(AsyncClient):
             wait_s = seconds_of(request.timeout) or _calls.WAIT_S_MAX
             if wait_s > 0:
                 call.wait_s = wait_s
-                call.timeout_s = min(timeout_s, wait_s + arguments.WAIT_MARGIN_S_MAX)
+                call.timeout_s = min(timeout_s, wait_s + checks.WAIT_MARGIN_S_MAX)
         return await self._call(call)
 
     async def receive(self, name: str, request: Message, shard: str) -> AsyncGenerator[Message]:

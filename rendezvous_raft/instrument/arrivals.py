@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import OnMissing, check_policy
+from rendezvous_raft.client.arguments import OnMissing
+from rendezvous_raft.client.checks import check_policy
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.instrument.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import find_context

@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import check_seconds, check_timeout
+from rendezvous_raft.client.checks import check_seconds, check_timeout
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument import cluster

@@ -32,7 +32,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
 
-from rendezvous_raft.client.arguments import OnTimeout, check_seconds
+from rendezvous_raft.client.arguments import OnTimeout
+from rendezvous_raft.client.checks import check_seconds
 from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session
 from rendezvous_raft.errors import InvalidArgument

@@ -31,7 +31,8 @@ from functools import partial, wraps
 from inspect import isawaitable, signature
 from typing import Any
 
-from rendezvous_raft.client.arguments import OnMissing, OnTimeout, check_policy, check_timeout
+from rendezvous_raft.client.arguments import OnMissing, OnTimeout
+from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, current_session, serving
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import holds, kafka, tasks

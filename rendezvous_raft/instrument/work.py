@@ -18,7 +18,8 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import BranchSpec, OnTimeout, check_policy, check_timeout
+from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
+from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.context.session import is_placeholder
 from rendezvous_raft.errors import (

@@ -30,7 +30,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.client.arguments import BranchSpec, find_request
+from rendezvous_raft.client.arguments import BranchSpec
+from rendezvous_raft.client.checks import find_request
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.protocol.ids import IdFactory

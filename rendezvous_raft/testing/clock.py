@@ -15,7 +15,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeAlias
 
-from rendezvous_raft.client.arguments import Seconds, check_seconds
+from rendezvous_raft.client.arguments import Seconds
+from rendezvous_raft.client.checks import check_seconds
 from rendezvous_raft.errors import InvalidArgument
 
 ADVANCE_S_MAX = 86_400

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client.arguments import OnMissing, OnTimeout, check_policy
+from rendezvous_raft.client.arguments import OnMissing, OnTimeout
+from rendezvous_raft.client.checks import check_policy
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import (
     InvalidArgument,

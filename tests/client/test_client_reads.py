@@ -17,6 +17,7 @@ from rendezvous_raft.client import (
     CloseSpec,
     MemberSpec,
     RetryPolicy,
+    checks,
 )
 from rendezvous_raft.client.results import (
     RequestDescription,
@@ -94,7 +95,7 @@ async def test_a_wait_whose_node_is_silent_asks_another_and_keeps_its_time(
 ) -> None:
     """It took five seconds longer than asked for, and the healthy node was never asked."""
     # semantics: R2.1
-    monkeypatch.setattr(arguments, "WAIT_MARGIN_S_MIN", 2.0)
+    monkeypatch.setattr(checks, "WAIT_MARGIN_S_MIN", 2.0)
     first, second = await start_node(), await start_node()
     client = open_client(first, second)
     first.script["WaitRequest"].append(Hang)

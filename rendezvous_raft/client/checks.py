@@ -1,0 +1,177 @@
+"""Checks the arguments of calls and rules, and fills in what the current context knows.
+
+It loads neither gRPC nor protobuf.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import warnings
+from collections.abc import Callable, Sequence
+
+from rendezvous_raft.client.arguments import Seconds
+from rendezvous_raft.context import (
+    REVISION_MAX,
+    Session,
+    check_cluster_identity,
+    current_session,
+    process_uses_contexts,
+)
+from rendezvous_raft.errors import InvalidArgument
+
+SECONDS_MAX = 1_000_000_000
+"""Longest duration that a caller may give, about 30 years. gRPC computes deadlines as nanoseconds
+since 1970 in 64 bits; a longer duration overflows and looks like a deadline in the past."""
+WAIT_MARGIN_S_MIN = 1.0
+WAIT_MARGIN_S_MAX = 5.0
+
+
+def find_request(request_id: str | None) -> tuple[str, Session | None]:
+    """Returns the request of a call, and the current context if it belongs to that request.
+
+    Raises:
+        InvalidArgument: There is neither an argument nor a context. The client never makes up a new
+            request here: its branches would belong to a request that nobody waits for.
+    """
+    session = current_session()
+    if session is not None and (request_id is None or request_id == session.request_id):
+        return session.request_id, session
+    if request_id is None:
+        raise InvalidArgument.for_field(
+            "request_id",
+            "missing: this call belongs to no request. If it handles a message, its sender sent no"
+            " rendezvous-context header, or nothing has read the header (`use_context`). If it runs"
+            " in a thread pool, start the function with `bind_context`. To begin a new request, use"
+            " `client.request()`",
+        )
+    return checked_id("request_id", request_id), None
+
+
+def find_or_start_request(
+    request_id: str | None, new_id: Callable[[], str]
+) -> tuple[str, Session | None]:
+    """Returns the request of a registration, like `find_request`.
+
+    A process that has never used a context cannot have lost one. It passes request ids by hand, so
+    a registration without an id starts a request there.
+    """
+    if request_id is None and not process_uses_contexts():
+        warnings.warn(
+            "this registration belongs to no request, so it starts a new one. Pass `request_id`, or"
+            " call it within `client.request()`. Once the process uses a context, the same call"
+            " raises InvalidArgument",
+            FutureWarning,
+            stacklevel=3,
+        )
+        return new_id(), None
+    return find_request(request_id)
+
+
+def checked_id(name: str, value: str) -> str:
+    """Returns an id that the caller gave.
+
+    Raises:
+        InvalidArgument: It is empty. On the wire that means "generate one", but the caller has
+            probably lost the id.
+    """
+    if not value:
+        raise InvalidArgument.for_field(name, "must not be empty; pass None if you have no id")
+    return value
+
+
+def check_names(name: str, values: Sequence[str]) -> Sequence[str]:
+    """Returns a sequence of names.
+
+    Raises:
+        InvalidArgument: It is a single string, which protobuf would split into letters.
+    """
+    if isinstance(values, str):
+        raise InvalidArgument.for_field(name, f"must be a sequence of strings, not {values!r}")
+    return values
+
+
+def one_or_more(service: str, services: Sequence[str]) -> Sequence[str]:
+    """Returns the services that a wait or check looks at, given in one of two ways.
+
+    Raises:
+        InvalidArgument: Both arguments are given.
+    """
+    if service and services:
+        raise InvalidArgument.for_field("service", "pass either `service` or `services`, not both")
+    return (service,) if service else check_names("services", services)
+
+
+def waiter_zone(zone: str | None, services: Sequence[str], session: Session | None) -> str | None:
+    """Returns the zone whose branches a wait or check ignores: the argument, or the context's.
+
+    A caller that names services is about to read their data. It needs all of their writes, and the
+    context has the zone of whoever sent it, so nothing is ignored then.
+    """
+    return session.zone if zone is None and not services and session is not None else zone
+
+
+def check_revision(name: str, value: int) -> int:
+    """Returns a revision.
+
+    Raises:
+        InvalidArgument: It does not fit into a message.
+    """
+    if not 0 <= value <= REVISION_MAX:
+        raise InvalidArgument.for_field(name, f"must be 0 to {REVISION_MAX}")
+    return value
+
+
+def identity_number(cluster_identity: str) -> int:
+    """Returns the identity of a cluster as messages carry it. 0: not known.
+
+    Raises:
+        InvalidArgument: It is neither empty nor 16 hex digits.
+    """
+    return int(check_cluster_identity(cluster_identity) or "0", 16)
+
+
+def check_policy(name: str, value: str) -> None:
+    """Checks an argument of the type `OnMissing` or `OnTimeout`.
+
+    Raises:
+        InvalidArgument: It has another value.
+    """
+    if value not in {"raise", "proceed"}:
+        raise InvalidArgument.for_field(name, 'must be "raise" or "proceed"')
+
+
+def check_seconds(name: str, value: Seconds) -> float:
+    """Returns a duration in seconds.
+
+    Raises:
+        InvalidArgument: It is negative, not a number, or longer than `SECONDS_MAX`.
+    """
+    number = value.total_seconds() if isinstance(value, dt.timedelta) else value
+    if not 0 <= number <= SECONDS_MAX:
+        raise InvalidArgument.for_field(name, f"must be 0 to {SECONDS_MAX} seconds")
+    return float(number)
+
+
+def check_timeout(name: str, value: Seconds) -> float:
+    """Returns a timeout in seconds.
+
+    Raises:
+        InvalidArgument: It is 0, negative, not a number, or longer than `SECONDS_MAX`.
+    """
+    number = check_seconds(name, value)
+    if number == 0:
+        raise InvalidArgument.for_field(name, "must be more than 0 seconds")
+    return number
+
+
+def optional_seconds(name: str, value: Seconds | None) -> float | None:
+    """Returns a duration in seconds, or None if there is none."""
+    return None if value is None else check_seconds(name, value)
+
+
+def wait_margin_s(wait_s: float) -> float:
+    """Returns how much longer than a wait its call may take.
+
+    The margin lets the node report the timeout of a wait as a result.
+    """
+    return min(WAIT_MARGIN_S_MAX, max(WAIT_MARGIN_S_MIN, wait_s / 10))
