@@ -285,7 +285,7 @@ def test_a_cold_start_loads_only_the_client() -> None:
     parts = {name.split(".")[1] for name in own if "." in name}
     assert parts <= {
         "_proto", "client", "context", "errors", "propagation", "protocol", "serverless",
-        "settings", "tracking", "types",
+        "tracking", "types",
     }  # fmt: skip
 
 

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Self
 import grpc
 from google.protobuf.message import Message
 
-from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import _calls, _messages, checks, results
@@ -41,15 +40,12 @@ from rendezvous_raft.client.checks import check_names, find_request, optional_se
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.client.transport import (
     AsyncTransport,
-    credentials_from,
     parse_endpoints,
-    switch_from,
 )
 from rendezvous_raft.context import RequestScope, current_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
-from rendezvous_raft.settings import inputs
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
@@ -146,24 +142,10 @@ class AsyncClient:
             InvalidArgument: A variable is missing or malformed, or a file cannot be used. The
                 message names it.
         """
-        values = os.environ if environ is None else environ
-        inputs.warn_of_unknown_variables(values)
-        endpoints = values.get("RENDEZVOUS_ENDPOINTS", "")
-        if not endpoints.strip():
-            raise InvalidArgument.for_field("RENDEZVOUS_ENDPOINTS", "must be set to host:port,…")
-        timeout = values.get("RENDEZVOUS_TIMEOUT", "").strip() or "10"
-        try:
-            timeout_s = inputs.parse_seconds(timeout)
-        except ValueError as error:
-            raise InvalidArgument.for_field("RENDEZVOUS_TIMEOUT", str(error)) from None
-        return cls(
-            endpoints,
-            region=values.get("RENDEZVOUS_REGION", "").strip(),
-            timeout=timeout_s,
-            credentials=credentials_from(values),
-            pipeline=switch_from(values, "RENDEZVOUS_PIPELINE", default=True),
-            strict_names=switch_from(values, "RENDEZVOUS_STRICT_NAMES", default=False),
-        )
+        from rendezvous_raft.client._environment import options_from  # noqa: PLC0415 - loads slowly
+
+        endpoints, options = options_from(os.environ if environ is None else environ)
+        return cls(endpoints, **options)
 
     def request(self, request_id: str | None = None, *, zone: str | None = None) -> RequestScope:
         """Makes all calls within a `with` block belong to one request. Sends nothing.
@@ -916,7 +898,7 @@ class AsyncClient:
                 succeeded()
                 yield description
 
-    # AdminService.
+    # AdminService. Its messages load at the first call, so that applications start faster.
 
     async def cluster_status(self, *, timeout: Seconds | None = None) -> results.ClusterDescription:
         """Returns what one node knows about itself and the cluster. Works without a leader.
@@ -924,8 +906,10 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        request = admin.GetClusterStatusRequest()
-        return await self._call(Call(_messages.CLUSTER_STATUS, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.GetClusterStatusRequest()
+        return await self._call(Call(_admin.CLUSTER_STATUS, request, self._timeout_s(timeout)))
 
     async def digest(
         self, *, min_revision: int = 0, cluster_identity: str = "", timeout: Seconds | None = None
@@ -940,11 +924,13 @@ class AsyncClient:
         Raises:
             WrongCluster: The node belongs to another cluster.
         """
-        request = admin.GetDigestRequest(
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.GetDigestRequest(
             min_revision=checks.check_revision("min_revision", min_revision),
             cluster_identity=checks.identity_number(cluster_identity),
         )
-        return await self._call(Call(_messages.DIGEST, request, self._timeout_s(timeout)))
+        return await self._call(Call(_admin.DIGEST, request, self._timeout_s(timeout)))
 
     async def take_snapshot(self, *, timeout: Seconds | None = None) -> results.SnapshotResult:
         """Makes one node write a snapshot of its state and drop the older part of its log.
@@ -955,8 +941,10 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        request = admin.TakeSnapshotRequest()
-        return await self._call(Call(_messages.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.TakeSnapshotRequest()
+        return await self._call(Call(_admin.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
 
     async def save_snapshot(self, *, local: bool = False) -> AsyncGenerator[results.SnapshotPart]:
         """Yields a backup of the cluster: one file with its whole state, in parts.
@@ -971,8 +959,10 @@ class AsyncClient:
         Raises:
             RendezvousError: The transfer ended. Start again with an empty file.
         """
-        request = admin.SaveSnapshotRequest(local=local)
-        async with aclosing(self._stream(_messages.SAVE_SNAPSHOT, request)) as parts:
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.SaveSnapshotRequest(local=local)
+        async with aclosing(self._stream(_admin.SAVE_SNAPSHOT, request)) as parts:
             async for succeeded, part in parts:
                 succeeded()
                 yield part
@@ -990,10 +980,10 @@ class AsyncClient:
         Raises:
             OutcomeUnknown: The other node was asked to take over, and has not done so in time.
         """
-        request = admin.TransferLeadershipRequest(target=target)
-        return await self._call(
-            Call(_messages.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout))
-        )
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.TransferLeadershipRequest(target=target)
+        return await self._call(Call(_admin.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout)))
 
     async def init_cluster(
         self, without: Sequence[str] = (), *, timeout: Seconds | None = None
@@ -1014,8 +1004,10 @@ class AsyncClient:
             OutcomeUnknown: The members did not agree in time. One of them may have founded the
                 cluster.
         """
-        request = admin.InitClusterRequest(without=check_names("without", without))
-        return await self._call(Call(_messages.INIT_CLUSTER, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.InitClusterRequest(without=check_names("without", without))
+        return await self._call(Call(_admin.INIT_CLUSTER, request, self._timeout_s(timeout)))
 
     async def add_member(self, member: MemberSpec, *, timeout: Seconds | None = None) -> None:
         """Adds a node to the cluster. Blocks until a majority has stored the change.
@@ -1031,7 +1023,9 @@ class AsyncClient:
         Raises:
             AlreadyExists: Another member has this name.
         """
-        request = admin.AddMemberRequest(
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.AddMemberRequest(
             name=member.name,
             region=member.region,
             raft_address=member.raft_address,
@@ -1039,7 +1033,7 @@ class AsyncClient:
             http_address=member.http_address,
             non_voter=member.non_voter,
         )
-        await self._call(Call(_messages.ADD_MEMBER, request, self._timeout_s(timeout)))
+        await self._call(Call(_admin.ADD_MEMBER, request, self._timeout_s(timeout)))
 
     async def remove_member(self, name: str, *, timeout: Seconds | None = None) -> None:
         """Removes a node from the cluster. Blocks until a majority has stored the change.
@@ -1055,8 +1049,10 @@ class AsyncClient:
             NotFound: There is no such member; it may have been removed already.
             Unavailable: The cluster would lose its majority. Nothing was changed.
         """
-        request = admin.RemoveMemberRequest(name=name)
-        await self._call(Call(_messages.REMOVE_MEMBER, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.RemoveMemberRequest(name=name)
+        await self._call(Call(_admin.REMOVE_MEMBER, request, self._timeout_s(timeout)))
 
     async def list_services(self, *, timeout: Seconds | None = None) -> dict[str, tuple[str, ...]]:
         """Returns the services that monitors have announced, each with its regions, sorted.
@@ -1064,17 +1060,17 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call for each 1,000 names. None: the client's.
         """
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
         services: dict[str, tuple[str, ...]] = {}
-        request = admin.ListServicesRequest()
+        request = _admin.pb.ListServicesRequest()
         while True:
-            page = await self._call(
-                Call(_messages.LIST_SERVICES, request, self._timeout_s(timeout))
-            )
+            page = await self._call(Call(_admin.LIST_SERVICES, request, self._timeout_s(timeout)))
             for name in page.names:
                 services[name.service] = (*services.get(name.service, ()), name.region)
             if not page.more:
                 return services
-            request = admin.ListServicesRequest(after=page.names[-1])
+            request = _admin.pb.ListServicesRequest(after=page.names[-1])
 
     async def forget_service(
         self, service: str, *, region: str = "", timeout: Seconds | None = None
@@ -1088,8 +1084,10 @@ class AsyncClient:
             region: Only this region. Empty: all regions.
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        request = admin.ForgetServiceRequest(service=service, region=region)
-        return await self._call(Call(_messages.FORGET_SERVICE, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.ForgetServiceRequest(service=service, region=region)
+        return await self._call(Call(_admin.FORGET_SERVICE, request, self._timeout_s(timeout)))
 
     async def shard_map(self, *, timeout: Seconds | None = None) -> ShardMap:
         """Asks a node of any shard for its map, and returns the newest that the client has seen.
@@ -1099,12 +1097,13 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
         from rendezvous_raft.protocol.shard_map import ShardMap  # noqa: PLC0415 - rarely needed
 
         router = self._routes.sharded()
-        request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)
+        request, timeout_s = _admin.pb.GetShardMapRequest(), self._timeout_s(timeout)
         try:
-            answer = await self._call(Call(_messages.SHARD_MAP, request, timeout_s, shard=ANY))
+            answer = await self._call(Call(_admin.SHARD_MAP, request, timeout_s, shard=ANY))
         except InternalError as error:
             if not error.definite:  # else the node is too old to know the call, or shards
                 raise

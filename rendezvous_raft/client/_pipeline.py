@@ -594,7 +594,7 @@ def _resume() -> None:
 
 
 def _end_at_exit() -> None:
-    background.finish()
+    background.finish_for_exit()
     _suspend()
     _resume()
 

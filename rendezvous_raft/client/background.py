@@ -15,6 +15,7 @@ import heapq
 import importlib
 import itertools
 import logging
+import math
 import os
 import queue
 import sys
@@ -35,6 +36,8 @@ RUNNING_MAX = 1_000
 """Threads of `run_in_thread`."""
 FINISH_S_MAX = 10.0
 """How long a client or the process waits for the last calls."""
+EXIT_S_MIN = 2.0
+"""How long the exit waits during a long outage: time for one more attempt on a new connection."""
 POLL_S = 0.001
 """The pauses of `finish`. It polls, so that work needs no object that could wake it."""
 
@@ -117,6 +120,8 @@ node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
 pending: dict[object, object] = {}
 """The registrations that have not ended, and the client of each."""
+failing_since = math.inf
+"""The monotonic time since which all attempts of the pending registrations have failed."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
 
@@ -160,7 +165,7 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
         except BaseException as error:  # noqa: BLE001 - the future has it
             done.set_exception(error)
 
-    finish_at_exit()
+    prepare_exit()
     _threads[done] = client
     done.add_done_callback(lambda _: _threads.pop(done, None))
     try:
@@ -188,8 +193,14 @@ def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
                 time.sleep(POLL_S)
 
 
-def finish_at_exit() -> None:
-    """Makes sure that this process calls `finish` before it exits."""
+def finish_for_exit() -> None:
+    """Calls `finish`. An outage counts from its start, or it would hold up each exiting worker."""
+    outage_s = max(time.monotonic() - failing_since, 0.0)
+    finish(timeout_s=max(FINISH_S_MAX - outage_s, EXIT_S_MIN))
+
+
+def prepare_exit() -> None:
+    """Makes sure that this process calls `finish_for_exit`, also without `atexit`."""
     _finish_before_a_worker_exits(os.getpid())
 
 
@@ -216,17 +227,19 @@ def _summarise(client: object, session: Session, branch_ids: Sequence[str]) -> s
 def _finish_before_a_worker_exits(pid: int) -> None:  # noqa: ARG001 - once in each process
     """A forked child of `multiprocessing` ends without `atexit`, but runs these finalizers."""
     if (util := sys.modules.get("multiprocessing.util")) is not None:
-        util.Finalize(None, finish, exitpriority=0)
+        util.Finalize(None, finish_for_exit, exitpriority=0)
 
 
 def _finish_imports() -> None:
     """A child hangs in a module that another thread was importing during the fork."""
-    for name in ("_connection_failures", "_summary"):
+    for name in ("_admin", "_connection_failures", "_summary"):
         importlib.import_module(f"rendezvous_raft.client.{name}")
     importlib.import_module("grpc._channel")
 
 
 def _leave_to_the_parent() -> None:
+    global failing_since  # noqa: PLW0603 - a fact about the whole process
+    failing_since = math.inf
     gathering.clear()
     pending.clear()
     _threads.clear()

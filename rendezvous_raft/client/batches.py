@@ -78,7 +78,7 @@ class Batches(Generic[BranchT]):
         """Whether branches wait for the end of a call."""
         self._due_at = math.inf
         self._sent_at = -math.inf
-        background.finish_at_exit()
+        background.prepare_exit()
 
     def add(self, branch: BranchT, *, is_urgent: bool) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer.
@@ -153,6 +153,8 @@ class Batches(Generic[BranchT]):
             if error is None:
                 branch.end()
             background.pending.pop(branch, None)
+        if error is None or not background.pending:
+            background.failing_since = math.inf
 
 
 class _Sending(Generic[BranchT]):
@@ -236,6 +238,7 @@ class _Sending(Generic[BranchT]):
         except RendezvousError as final:
             call.fail(final)
             raise
+        background.failing_since = min(background.failing_since, time.monotonic())
         background.thread.call_at(call.sent_at, self.resume)
 
     def _succeed(self, client: Client | AsyncClient, call: Call[Any, Any], answer: Any) -> None:

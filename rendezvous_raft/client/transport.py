@@ -22,7 +22,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Generic, cast
@@ -40,7 +40,7 @@ from rendezvous_raft.client._connections import (
     not_sent,
 )
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
-from rendezvous_raft.client._messages import SAVE_SNAPSHOT, AnswerT, Method, ResultT
+from rendezvous_raft.client._messages import AnswerT, Method, ResultT
 from rendezvous_raft.client._pipeline import Item, Pipeline, StreamCall
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
 from rendezvous_raft.errors import (
@@ -51,8 +51,6 @@ from rendezvous_raft.errors import (
     Unauthenticated,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
-from rendezvous_raft.settings.inputs import parse_bool, parse_list
-from rendezvous_raft.settings.urls import hide_passwords
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import ClientTlsFiles, WatchedFiles
@@ -108,46 +106,28 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     Raises:
         InvalidArgument: There is none, or one is not `host:port`.
     """
-    try:
-        texts = parse_list(endpoints) if isinstance(endpoints, str) else endpoints
-    except ValueError as error:
-        raise InvalidArgument.for_field("endpoints", str(error)) from None
+    texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    if isinstance(endpoints, str) and not all(map(_ENDPOINT.fullmatch, texts)):
+        from rendezvous_raft.settings.inputs import parse_list  # noqa: PLC0415 - loads slowly
+
+        try:
+            texts = parse_list(endpoints)
+        except ValueError as error:
+            raise InvalidArgument.for_field("endpoints", str(error)) from None
     parsed = tuple(dict.fromkeys(text.strip() for text in texts if text.strip()))
     if not parsed:
         raise InvalidArgument.for_field("endpoints", "must name at least one host:port")
     for endpoint in parsed:
         found = _ENDPOINT.fullmatch(endpoint)
         if found is None or not 0 < int(found["port"]) < 65_536:
+            from rendezvous_raft.settings.urls import hide_passwords  # noqa: PLC0415 - rare
+
             raise InvalidArgument.for_field(
                 "endpoints",
                 "must be host:port, such as 10.0.1.10:7600 or [::1]:7600,"
                 f" not {hide_passwords(endpoint)!r:.200}",
             )
     return parsed
-
-
-def switch_from(environ: Mapping[str, str], name: str, *, default: bool) -> bool:
-    """Returns the value of an environment variable that is true or false.
-
-    Raises:
-        InvalidArgument: It is something else.
-    """
-    text = environ.get(name, "").strip()
-    try:
-        return parse_bool(text) if text else default
-    except ValueError as error:
-        raise InvalidArgument.for_field(name, str(error)) from None
-
-
-def credentials_from(environ: Mapping[str, str]) -> ClientTlsFiles | None:
-    """Returns the TLS files that environment variables name, or None for plain text."""
-    names = ("tls_ca", "tls_cert", "tls_key")
-    files = {name: environ.get(f"RENDEZVOUS_{name.upper()}", "") for name in names}
-    if not any(files.values()):
-        return None
-    from rendezvous_raft.tls.client_files import ClientTlsFiles  # noqa: PLC0415 - rarely needed
-
-    return ClientTlsFiles(**files)
 
 
 class Transport:
@@ -294,7 +274,7 @@ class Transport:
         endpoint: str,
     ) -> Generator[None]:
         """Translates the errors of a stream. Ends an endless one when the TLS files change."""
-        started_at, is_endless = time.monotonic(), method.name != SAVE_SNAPSHOT.name
+        started_at, is_endless = time.monotonic(), method.name != "SaveSnapshot"
         try:
             with connection.while_current(call) if is_endless else nullcontext():
                 yield

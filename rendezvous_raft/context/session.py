@@ -34,6 +34,7 @@ SUMMARY_SERVICE = "rendezvous-summary"
 """What the services of summaries begin with. They have no data and no monitor."""
 
 _UNACKNOWLEDGED_MAX = StateLimits().branches_per_request_max
+_GENERATED_END = re.compile(GENERATED_ID)
 _NO_BRANCHES: frozenset[str] = frozenset()
 
 hurry_hooks: list[Callable[[], None]] = []
@@ -652,7 +653,7 @@ def is_placeholder(branch_id: str) -> bool:
 
 def _service_of(branch_id: str) -> str:
     """Returns `<service>-` if the SDK has made the id, or else `ANY_SERVICE`."""
-    end = re.search(GENERATED_ID, branch_id)
+    end = _GENERATED_END.search(branch_id)
     return branch_id[: end.start() + 1] if end else ANY_SERVICE
 
 

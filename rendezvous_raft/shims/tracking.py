@@ -32,7 +32,6 @@ from typing import Any
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.checks import find_request
-from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import ID_BYTES_MAX
@@ -88,49 +87,38 @@ class _Writes:
         """See `WriteTracker`."""
         self.service = service
         """The service whose branches the writes are."""
-        self._arguments: dict[str, Any] = {"service": service, "regions": regions, "tag": tag}
+        self._regions, self._tag = regions, tag
         self._rejected: deque[str] = deque(maxlen=REJECTED_MAX)
         """The branches of rejected writes. They are closed, so a repetition needs another one."""
 
-    def _begin(
-        self, client: Client | AsyncClient, branch_id: str | None, locator: bytes
-    ) -> Registration:
-        """Begins to register a branch of the current request."""
-        find_request(None)  # raises the explanation if there is none
-        session = current_session()
+    def _own_write(
+        self, is_rejected: IsRejected, branch_id: str | None, locator: bytes = b""
+    ) -> OwnWrite:
+        """Begins to register a branch of the current request. Every write of a shim starts here."""
+        request_id, session = find_request(None)  # raises the explanation if there is none
         assert session is not None  # noqa: S101 - for the type checker
+        if branch_id is not None and branch_id in self._rejected:
+            branch_id = None
+        if branch_id is not None:
+            is_rejected = _is_never_rejected
         branch_id = branch_id or _ids.branch_id(self.service)
-        if self.layout.is_compat:
-            branch_id = bid_of(branch_id, session.request_id)
+        if is_compat := self.layout.is_compat:
+            branch_id = bid_of(branch_id, request_id)
             if len(branch_id) > ID_BYTES_MAX:
                 raise InvalidArgument.for_field(
                     "branch_id",
                     f"{branch_id} is longer than {ID_BYTES_MAX} bytes, because it includes the id"
                     " of the request. Nothing was written. Use a shorter request id or service",
                 )
-        spec = BranchSpec(**self._arguments, branch_id=branch_id, locator=locator)
-        return Registration(client, session, spec, is_urgent=self._is_confirmed)
-
-    def _own_write(self, is_rejected: IsRejected, branch_id: str | None) -> OwnWrite:
-        """Returns a block that does what `track` and `suppress` do. See `OwnWrite`."""
-        if branch_id is not None and branch_id in self._rejected:
-            branch_id = None
-        return OwnWrite(
-            self._begin(self._client, branch_id, b""),
-            is_rejected if branch_id is None else _is_never_rejected,
-            self._forget,
-            is_confirmed=self._is_confirmed,
-        )
+        spec = BranchSpec(self.service, self._regions, branch_id, self._tag, locator=locator)
+        is_confirmed = is_compat or is_confirming()  # Readers of the original have no context.
+        registration = Registration(self._client, session, spec, is_urgent=is_confirmed)
+        return OwnWrite(registration, is_rejected, self._forget, is_confirmed=is_confirmed)
 
     def _forget(self, registration: Registration) -> None:
         """Notes that the datastore has rejected the write of a branch."""
         registration.withdraw()
         self._rejected.append(registration.branch_id)
-
-    @property
-    def _is_confirmed(self) -> bool:
-        """Whether the write waits for the registration. Readers of the original have no context."""
-        return self.layout.is_compat or is_confirming()
 
 
 def _is_never_rejected(_: object) -> bool:
@@ -166,6 +154,11 @@ class OwnWrite:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         suppressed.reset(self._token)
+        if error is not None:
+            self.note_error(error)
+
+    def note_error(self, error: BaseException) -> None:
+        """Closes the branch if the error of the write shows that nothing was written."""
         if isinstance(error, Exception | asyncio.CancelledError) and self._is_rejected(error):
             self._forget(self.registration)
 
@@ -242,15 +235,12 @@ class WriteTracker(_Writes):
 
     def begin(self, *, branch_id: str | None = None, locator: bytes = b"") -> OpenWrite:
         """Begins what `track` does, and leaves the rest to the caller."""
-        if branch_id in self._rejected:
-            branch_id = None
-        is_confirmed = self._is_confirmed
-        registration = self._begin(self._client, branch_id, locator)
+        write = self._own_write(lambda _: True, branch_id, locator)
         return OpenWrite(
-            registration.branch_id,
+            write.registration.branch_id,
             lambda: tracking(self.service),
-            lambda: self._forget(registration) if branch_id is None else None,
-            lambda: confirm(registration) if is_confirmed else None,
+            lambda: write.note_error(Exception("rejected")),
+            lambda: confirm(write.registration) if write.is_confirmed else None,
         )
 
 
@@ -274,18 +264,12 @@ class AsyncWriteTracker(_Writes):
         self, is_rejected: IsRejected, *, branch_id: str | None = None, locator: bytes = b""
     ) -> AsyncGenerator[str]:
         """See `WriteTracker.track`."""
-        if branch_id in self._rejected:
-            branch_id = None
-        if branch_id is not None:
-            is_rejected = _is_never_rejected
-        is_confirmed = self._is_confirmed
-        registration = self._begin(self._client, branch_id, locator)
+        write = self._own_write(is_rejected, branch_id, locator)
         try:
             with tracking(self.service):
-                yield registration.branch_id
-        except (Exception, asyncio.CancelledError) as error:
-            if is_rejected(error):
-                self._forget(registration)
+                yield write.registration.branch_id
+        except BaseException as error:
+            write.note_error(error)
             raise
-        if is_confirmed:
-            await confirm_async(registration)
+        if write.is_confirmed:
+            await confirm_async(write.registration)

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from fake_node import Hang
+from fake_node import Hang, Refuse
 from twins import call, close
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -308,3 +308,25 @@ async def test_finish_includes_the_close_of_a_rejected_write(
     await asyncio.to_thread(background.finish, client, 50)
     registered, closed = node.received
     assert registered.branch.branch_id == closed.closes[0].branch_id == branch_id
+
+
+async def test_the_exit_counts_an_outage_from_its_start(node, client, monkeypatch):
+    timeouts, finish = [], background.finish
+    monkeypatch.setattr(background, "FINISH_S_MAX", 3_600)
+    monkeypatch.setattr(background, "failing_since", math.inf)
+    node.script["RegisterBranch"].extend([Draining("bye"), Refuse])
+    write(client)
+    while len(node.received) < 2:
+        node.call_arrived.clear()
+        await node.call_arrived.wait()
+    with monkeypatch.context() as patch:
+        patch.setattr(background, "finish", lambda timeout_s: timeouts.append(timeout_s))
+        background.finish_for_exit()
+        background.failing_since -= 3_600
+        background.finish_for_exit()
+        node.refuse.set()
+        await asyncio.to_thread(finish, client, 50)
+        await asyncio.to_thread(_pass_the_background)
+        background.finish_for_exit()
+    assert timeouts[1:] == [background.EXIT_S_MIN, 3_600]
+    assert background.EXIT_S_MIN < timeouts[0] < 3_600
