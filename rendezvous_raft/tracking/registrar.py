@@ -200,7 +200,9 @@ def _start(
     client: Client | AsyncClient, steps: Callable[[], Coroutine[Any, Any, None]]
 ) -> BaseException | None:
     """Starts a worker. Returns why it cannot start, or None."""
-    run = asyncio.run if isinstance(client, AsyncClient) else run_now
+    run: Callable[[Coroutine[Any, Any, None]], None] = run_now
+    if isinstance(client, AsyncClient):
+        run = partial(copy_context().run, asyncio.run)
     worker = background.run_in_thread(client, lambda: run(steps()))
     error = worker.exception() if worker.done() else None
     if isinstance(error, Overloaded) and background.thread.is_current:
