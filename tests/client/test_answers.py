@@ -114,9 +114,9 @@ def test_unknown_values_are_faults() -> None:
         _messages.described(answer)
     with pytest.raises(InternalError, match="subscription event"):
         _messages.subscription_events(pb.SubscribeResponse(events=[pb.SubscriptionEvent()]))
-    tagged: dict[str, object] = {"t": 0}
+    tags: dict[str, object] = {"t": 0}
     with pytest.raises(InternalError, match="status"):
-        _messages.checked(pb.CheckRequestResponse(tagged=tagged, status=1))  # type: ignore[arg-type]
+        _messages.checked(pb.CheckRequestResponse(tagged=tags, status=1))  # type: ignore[arg-type]
 
 
 def test_a_role_that_is_not_known_is_none() -> None:
