@@ -15,7 +15,6 @@ import heapq
 import importlib
 import itertools
 import logging
-import math
 import os
 import queue
 import sys
@@ -120,8 +119,8 @@ node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
 pending: dict[object, object] = {}
 """The registrations that have not ended, and the client of each."""
-failing_since = math.inf
-"""The monotonic time since which all attempts of the pending registrations have failed."""
+failing_since: dict[object, float] = {}
+"""The clients whose pending registrations have only failed since some monotonic time."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
 
@@ -195,8 +194,10 @@ def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
 
 def finish_for_exit() -> None:
     """Calls `finish`. An outage counts from its start, or it would hold up each exiting worker."""
-    outage_s = max(time.monotonic() - failing_since, 0.0)
-    finish(timeout_s=max(FINISH_S_MAX - outage_s, EXIT_S_MIN))
+    now = time.monotonic()
+    for client in set((pending | _threads).values()):
+        deadline_s = max(min(failing_since.get(client, now), now) + FINISH_S_MAX, now + EXIT_S_MIN)
+        finish(client, deadline_s - time.monotonic())
 
 
 def prepare_exit() -> None:
@@ -238,8 +239,7 @@ def _finish_imports() -> None:
 
 
 def _leave_to_the_parent() -> None:
-    global failing_since  # noqa: PLW0603 - a fact about the whole process
-    failing_since = math.inf
+    failing_since.clear()
     gathering.clear()
     pending.clear()
     _threads.clear()

@@ -140,6 +140,8 @@ class Batches(Generic[BranchT]):
 
     def _end(self, branches: list[BranchT], error: Exception | None) -> None:
         self._calls -= 1
+        if error is None or not (self._calls or self._queue):
+            background.failing_since.pop(branches[0].client, None)
         if self._is_full:
             self._is_full = False
             self.send_by(0.0)
@@ -153,8 +155,6 @@ class Batches(Generic[BranchT]):
             if error is None:
                 branch.end()
             background.pending.pop(branch, None)
-        if error is None or not background.pending:
-            background.failing_since = math.inf
 
 
 class _Sending(Generic[BranchT]):
@@ -238,7 +238,7 @@ class _Sending(Generic[BranchT]):
         except RendezvousError as final:
             call.fail(final)
             raise
-        background.failing_since = min(background.failing_since, time.monotonic())
+        background.failing_since.setdefault(client, time.monotonic())
         background.thread.call_at(call.sent_at, self.resume)
 
     def _succeed(self, client: Client | AsyncClient, call: Call[Any, Any], answer: Any) -> None:

@@ -311,22 +311,20 @@ async def test_finish_includes_the_close_of_a_rejected_write(
 
 
 async def test_the_exit_counts_an_outage_from_its_start(node, client, monkeypatch):
-    timeouts, finish = [], background.finish
-    monkeypatch.setattr(background, "FINISH_S_MAX", 3_600)
-    monkeypatch.setattr(background, "failing_since", math.inf)
+    timeouts = []
     node.script["RegisterBranch"].extend([Draining("bye"), Refuse])
     write(client)
     while len(node.received) < 2:
         node.call_arrived.clear()
         await node.call_arrived.wait()
     with monkeypatch.context() as patch:
-        patch.setattr(background, "finish", lambda timeout_s: timeouts.append(timeout_s))
+        patch.setattr(background, "FINISH_S_MAX", 3_600)
+        patch.setattr(background, "finish", lambda *call: timeouts.append(call))
         background.finish_for_exit()
-        background.failing_since -= 3_600
+        background.failing_since[client] -= 3_600
         background.finish_for_exit()
-        node.refuse.set()
-        await asyncio.to_thread(finish, client, 50)
-        await asyncio.to_thread(_pass_the_background)
-        background.finish_for_exit()
-    assert timeouts[1:] == [background.EXIT_S_MIN, 3_600]
-    assert background.EXIT_S_MIN < timeouts[0] < 3_600
+    early_s, late_s = (seconds for owner, seconds in timeouts if owner is client)
+    assert late_s <= background.EXIT_S_MIN < early_s
+    node.refuse.set()
+    await asyncio.to_thread(background.finish, client, 50)
+    assert client not in background.failing_since
