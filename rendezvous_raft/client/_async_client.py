@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING, Self
 import grpc
 from google.protobuf.message import Message
 
+from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import _calls, _messages, checks, results
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._messages import AnswerT, Method, ResultT, freshness
-from rendezvous_raft.client._policy import ANY, Attempt, Retries, RetryPolicy
+from rendezvous_raft.client._policy import ANY, Retries, RetryPolicy
 from rendezvous_raft.client.arguments import (
     BranchSpec,
     CloseSpec,
@@ -898,7 +899,7 @@ class AsyncClient:
                 succeeded()
                 yield description
 
-    # AdminService. Its messages load at the first call, so that applications start faster.
+    # AdminService.
 
     async def cluster_status(self, *, timeout: Seconds | None = None) -> results.ClusterDescription:
         """Returns what one node knows about itself and the cluster. Works without a leader.
@@ -906,10 +907,8 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.GetClusterStatusRequest()
-        return await self._call(Call(_admin.CLUSTER_STATUS, request, self._timeout_s(timeout)))
+        request = admin.GetClusterStatusRequest()
+        return await self._call(Call(_messages.CLUSTER_STATUS, request, self._timeout_s(timeout)))
 
     async def digest(
         self, *, min_revision: int = 0, cluster_identity: str = "", timeout: Seconds | None = None
@@ -924,13 +923,11 @@ class AsyncClient:
         Raises:
             WrongCluster: The node belongs to another cluster.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.GetDigestRequest(
+        request = admin.GetDigestRequest(
             min_revision=checks.check_revision("min_revision", min_revision),
             cluster_identity=checks.identity_number(cluster_identity),
         )
-        return await self._call(Call(_admin.DIGEST, request, self._timeout_s(timeout)))
+        return await self._call(Call(_messages.DIGEST, request, self._timeout_s(timeout)))
 
     async def take_snapshot(self, *, timeout: Seconds | None = None) -> results.SnapshotResult:
         """Makes one node write a snapshot of its state and drop the older part of its log.
@@ -941,10 +938,8 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.TakeSnapshotRequest()
-        return await self._call(Call(_admin.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
+        request = admin.TakeSnapshotRequest()
+        return await self._call(Call(_messages.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
 
     async def save_snapshot(self, *, local: bool = False) -> AsyncGenerator[results.SnapshotPart]:
         """Yields a backup of the cluster: one file with its whole state, in parts.
@@ -959,10 +954,8 @@ class AsyncClient:
         Raises:
             RendezvousError: The transfer ended. Start again with an empty file.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.SaveSnapshotRequest(local=local)
-        async with aclosing(self._stream(_admin.SAVE_SNAPSHOT, request)) as parts:
+        request = admin.SaveSnapshotRequest(local=local)
+        async with aclosing(self._stream(_messages.SAVE_SNAPSHOT, request)) as parts:
             async for succeeded, part in parts:
                 succeeded()
                 yield part
@@ -980,10 +973,10 @@ class AsyncClient:
         Raises:
             OutcomeUnknown: The other node was asked to take over, and has not done so in time.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.TransferLeadershipRequest(target=target)
-        return await self._call(Call(_admin.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout)))
+        request = admin.TransferLeadershipRequest(target=target)
+        return await self._call(
+            Call(_messages.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout))
+        )
 
     async def init_cluster(
         self, without: Sequence[str] = (), *, timeout: Seconds | None = None
@@ -1004,10 +997,8 @@ class AsyncClient:
             OutcomeUnknown: The members did not agree in time. One of them may have founded the
                 cluster.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.InitClusterRequest(without=check_names("without", without))
-        return await self._call(Call(_admin.INIT_CLUSTER, request, self._timeout_s(timeout)))
+        request = admin.InitClusterRequest(without=check_names("without", without))
+        return await self._call(Call(_messages.INIT_CLUSTER, request, self._timeout_s(timeout)))
 
     async def add_member(self, member: MemberSpec, *, timeout: Seconds | None = None) -> None:
         """Adds a node to the cluster. Blocks until a majority has stored the change.
@@ -1023,9 +1014,7 @@ class AsyncClient:
         Raises:
             AlreadyExists: Another member has this name.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.AddMemberRequest(
+        request = admin.AddMemberRequest(
             name=member.name,
             region=member.region,
             raft_address=member.raft_address,
@@ -1033,7 +1022,7 @@ class AsyncClient:
             http_address=member.http_address,
             non_voter=member.non_voter,
         )
-        await self._call(Call(_admin.ADD_MEMBER, request, self._timeout_s(timeout)))
+        await self._call(Call(_messages.ADD_MEMBER, request, self._timeout_s(timeout)))
 
     async def remove_member(self, name: str, *, timeout: Seconds | None = None) -> None:
         """Removes a node from the cluster. Blocks until a majority has stored the change.
@@ -1049,10 +1038,8 @@ class AsyncClient:
             NotFound: There is no such member; it may have been removed already.
             Unavailable: The cluster would lose its majority. Nothing was changed.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.RemoveMemberRequest(name=name)
-        await self._call(Call(_admin.REMOVE_MEMBER, request, self._timeout_s(timeout)))
+        request = admin.RemoveMemberRequest(name=name)
+        await self._call(Call(_messages.REMOVE_MEMBER, request, self._timeout_s(timeout)))
 
     async def list_services(self, *, timeout: Seconds | None = None) -> dict[str, tuple[str, ...]]:
         """Returns the services that monitors have announced, each with its regions, sorted.
@@ -1060,17 +1047,17 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call for each 1,000 names. None: the client's.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
         services: dict[str, tuple[str, ...]] = {}
-        request = _admin.pb.ListServicesRequest()
+        request = admin.ListServicesRequest()
         while True:
-            page = await self._call(Call(_admin.LIST_SERVICES, request, self._timeout_s(timeout)))
+            page = await self._call(
+                Call(_messages.LIST_SERVICES, request, self._timeout_s(timeout))
+            )
             for name in page.names:
                 services[name.service] = (*services.get(name.service, ()), name.region)
             if not page.more:
                 return services
-            request = _admin.pb.ListServicesRequest(after=page.names[-1])
+            request = admin.ListServicesRequest(after=page.names[-1])
 
     async def forget_service(
         self, service: str, *, region: str = "", timeout: Seconds | None = None
@@ -1084,10 +1071,8 @@ class AsyncClient:
             region: Only this region. Empty: all regions.
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
-
-        request = _admin.pb.ForgetServiceRequest(service=service, region=region)
-        return await self._call(Call(_admin.FORGET_SERVICE, request, self._timeout_s(timeout)))
+        request = admin.ForgetServiceRequest(service=service, region=region)
+        return await self._call(Call(_messages.FORGET_SERVICE, request, self._timeout_s(timeout)))
 
     async def shard_map(self, *, timeout: Seconds | None = None) -> ShardMap:
         """Asks a node of any shard for its map, and returns the newest that the client has seen.
@@ -1097,13 +1082,12 @@ class AsyncClient:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        from rendezvous_raft.client import _admin  # noqa: PLC0415
         from rendezvous_raft.protocol.shard_map import ShardMap  # noqa: PLC0415 - rarely needed
 
         router = self._routes.sharded()
-        request, timeout_s = _admin.pb.GetShardMapRequest(), self._timeout_s(timeout)
+        request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)
         try:
-            answer = await self._call(Call(_admin.SHARD_MAP, request, timeout_s, shard=ANY))
+            answer = await self._call(Call(_messages.SHARD_MAP, request, timeout_s, shard=ANY))
         except InternalError as error:
             if not error.definite:  # else the node is too old to know the call, or shards
                 raise
@@ -1123,15 +1107,17 @@ class AsyncClient:
         attempt, transport = call.start(self._routes), self._transport
         try:
             while True:
+                if self._hooks is not None:
+                    call.report_start(attempt, self._hooks)
                 try:
-                    if self._hooks is None:
-                        answer = await transport.send(call, attempt)
-                    else:
-                        answer = await self._send_with_hooks(call, attempt, self._hooks)
+                    answer = await transport.send(call, attempt)
                     break
                 except RendezvousError as error:
+                    call.report_end(error)
                     transport.excuse_refusal(error, call.sent_at)
                     attempt = call.retry(attempt, error, is_closed=transport.closed)
+                finally:
+                    call.report_end(None)
                 if attempt.pause_s:
                     await transport.pause(attempt.pause_s)
             call.answered(attempt)
@@ -1141,19 +1127,6 @@ class AsyncClient:
             raise
         self._mistakes.check(result)
         return result
-
-    async def _send_with_hooks(
-        self, call: Call[AnswerT, ResultT], attempt: Attempt, hooks: Hooks
-    ) -> AnswerT:
-        """Sends a call once, and reports the attempt to the hooks."""
-        report_end, failure = call.report(attempt, hooks), None
-        try:
-            return await self._transport.send(call, attempt)
-        except RendezvousError as error:
-            failure = error
-            raise
-        finally:
-            report_end(failure)
 
     async def _stream(
         self, method: Method[AnswerT, ResultT], request: Message, shard: str | None = None

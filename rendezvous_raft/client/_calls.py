@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic
 
@@ -100,6 +100,7 @@ class Call(Generic[AnswerT, ResultT]):
     """The monotonic time before which the current attempt has not begun."""
     _started_at: float = 0.0
     _retries: Retries = field(init=False)
+    _reported: tuple[Hooks, AttemptStarted, float] | None = None
     _plan: Generator[Attempt, Outcome, None] | None = None
     """Yields the further attempts. A call whose first attempt succeeds has none."""
 
@@ -148,14 +149,20 @@ class Call(Generic[AnswerT, ResultT]):
         """Tells the retry policy that an attempt has succeeded."""
         self._retries.succeeded(self.method.kind, attempt)
 
-    def report(self, attempt: Attempt, hooks: Hooks) -> Callable[[RendezvousError | None], None]:
-        """Reports the start of an attempt to the hooks. Returns a function that reports its end."""
-        facts = self.method.name, attempt.endpoint, attempt.number
-        hooks.attempt_started(AttemptStarted(*facts))
-        started_at = time.monotonic()
-        return lambda error: hooks.attempt_ended(
-            AttemptEnded(*facts, time.monotonic() - started_at, error)
-        )
+    def report_start(self, attempt: Attempt, hooks: Hooks) -> None:
+        """Reports the start of an attempt to the hooks."""
+        fact = AttemptStarted(self.method.name, attempt.endpoint, attempt.number)
+        hooks.attempt_started(fact)
+        self._reported = hooks, fact, time.monotonic()
+
+    def report_end(self, error: RendezvousError | None) -> None:
+        """Reports the end of an attempt, once, if its start was reported."""
+        if self._reported is not None:
+            (hooks, fact, started_at), self._reported = self._reported, None
+            seconds = time.monotonic() - started_at
+            hooks.attempt_ended(
+                AttemptEnded(fact.method, fact.endpoint, fact.number, seconds, error)
+            )
 
     def _blocked_until(self) -> float | None:
         blocking_s = self.blocking_s
@@ -270,16 +277,6 @@ def missing_context(request_id: str | None, on_missing: OnMissing) -> results.Wa
     )
 
 
-def not_visible(services: Sequence[str], result: results.WaitResult) -> DeadlineExceeded:
-    """Returns the error of a wait that has timed out."""
-    open_ids = ", ".join(branch.branch_id for branch in result.open_branches[:3])
-    return DeadlineExceeded(
-        f"the writes of {', '.join(services) or 'the request'} are not visible here after"
-        f" {result.blocked_for:.1f} s. Still open: {open_ids or 'a branch that is not registered'}",
-        details={"evidence": evidence.Reason.TIMEOUT.value},
-    )
-
-
 def required_parts(session: Session | None, given: Sequence[str] | None) -> list[tuple[str, ...]]:
     """Returns the branches that each call of a wait requires. Those of a context may need several.
 
@@ -320,6 +317,12 @@ def end_wait(
             result = replace(result, outcome=part.outcome, prevented_inconsistency=True)
     if result.timed_out:
         if on_timeout == "raise":
-            raise not_visible(services, result)
+            open_ids = ", ".join(branch.branch_id for branch in result.open_branches[:3])
+            raise DeadlineExceeded(
+                f"the writes of {', '.join(services) or 'the request'} are not visible here after"
+                f" {result.blocked_for:.1f} s. Still open:"
+                f" {open_ids or 'a branch that is not registered'}",
+                details={"evidence": evidence.Reason.TIMEOUT.value},
+            )
         evidence.count(evidence.Reason.TIMEOUT)
     return result

@@ -1,4 +1,4 @@
-"""The methods of MetadataService: how to build their requests, and how to convert their answers.
+"""The gRPC methods: how to build their requests, and how to convert their answers.
 
 An enum value that this version does not know is an error wherever it could pass for "nothing is
 open". Where it is only shown to people, it becomes None.
@@ -10,12 +10,13 @@ import datetime as dt
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
@@ -30,11 +31,16 @@ from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,
+    Role,
+    Standing,
     Status,
     Verdict,
     WaitOutcome,
     identity_text,
 )
+
+if TYPE_CHECKING:
+    from rendezvous_raft.tls.protection import SecurityStatus
 
 REQUEST_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX - 128
 """Largest request message. The difference leaves room for the timeouts, which are set later, and
@@ -62,6 +68,19 @@ _OUTCOMES = {
     int(types.WAIT_OUTCOME_IMMEDIATE): WaitOutcome.IMMEDIATE,
     int(types.WAIT_OUTCOME_BLOCKED): WaitOutcome.BLOCKED,
     int(types.WAIT_OUTCOME_TIMED_OUT): WaitOutcome.TIMED_OUT,
+}
+_APPLY_LAG_MAX = 10_000
+"""Committed entries that a healthy node of release 294f089 may still have to apply."""
+
+_ROLES = {
+    int(admin.ROLE_LEADER): Role.LEADER,
+    int(admin.ROLE_FOLLOWER): Role.FOLLOWER,
+    int(admin.ROLE_CANDIDATE): Role.CANDIDATE,
+}
+_STANDINGS = {
+    int(admin.STANDING_VOTER): Standing.VOTER,
+    int(admin.STANDING_JOINING): Standing.JOINING,
+    int(admin.STANDING_NON_VOTER): Standing.NON_VOTER,
 }
 _EVENT_KINDS = {
     int(pb.SUBSCRIPTION_EVENT_KIND_OPEN): results.SubscriptionEventKind.OPEN,
@@ -91,13 +110,6 @@ _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 AnswerT = TypeVar("AnswerT", bound=Message)
 ResultT = TypeVar("ResultT")
 EnumT = TypeVar("EnumT")
-
-
-class _HasIdentity(Protocol):
-    """An answer with a revision."""
-
-    cluster_identity: int
-    """Identity of the cluster to which the revision belongs. 0: not known."""
 
 
 # Requests
@@ -397,7 +409,119 @@ def subscription_events(answer: pb.SubscribeResponse) -> list[results.Subscripti
     ]
 
 
-def _cluster(answer: _HasIdentity) -> str:
+def cluster(answer: admin.GetClusterStatusResponse) -> results.ClusterDescription:
+    """Converts the answer of GetClusterStatus."""
+    failed_checks = _failed_checks(answer)
+    return results.ClusterDescription(
+        name=answer.name,
+        region=answer.region,
+        role=_ROLES.get(answer.role),
+        term=answer.term,
+        leader=answer.leader,
+        revision=answer.revision,
+        commit_index=answer.commit_index,
+        applied_index=answer.applied_index,
+        log_entries=answer.log_entries,
+        members=tuple(
+            results.MemberDescription(
+                name=member.name,
+                region=member.region,
+                grpc_address=member.grpc_address,
+                http_address=member.http_address,
+                role=_ROLES.get(member.role),
+                connected=member.connected,
+                match_index=member.match_index,
+                standing=_STANDINGS.get(member.standing),
+                raft_address=member.raft_address,
+                problem=member.problem,
+            )
+            for member in answer.members
+        ),
+        version=answer.version,
+        durability=answer.durability,
+        requests=answer.requests,
+        branches_open=answer.branches_open,
+        waits_in_progress=answer.waits_in_progress,
+        pid=answer.pid,
+        not_member=answer.not_member,
+        unneeded_elections=answer.unneeded_elections,
+        cluster_identity=_cluster(answer),
+        waiting=answer.waiting,
+        halted=answer.halted,
+        read_only=answer.read_only,
+        ready=not failed_checks,
+        failed_checks=failed_checks,
+        preferred_leader_regions=tuple(answer.preferred_leader_regions),
+        preferred_leader_notes=tuple(answer.preferred_leader_notes),
+        security=_security(answer.security) if answer.HasField("security") else None,
+    )
+
+
+def _security(security: admin.Security) -> SecurityStatus:
+    from rendezvous_raft.tls.expiry import CertificateExpiry  # noqa: PLC0415 - only for operators
+    from rendezvous_raft.tls.protection import Protection, SecurityStatus  # noqa: PLC0415
+
+    protection = Protection(
+        cluster_id=security.cluster_id,
+        grpc_tls=security.grpc_tls,
+        raft_tls=security.raft_tls,
+        http_tls=security.http_tls,
+        authorization=security.authorization,
+        has_revocation_list=security.has_revocation_list,
+        revoked_count=security.revoked_count,
+        revoked_digest=security.revoked_digest,
+        plain_compat_roles=tuple(security.plain_compat_roles),
+    )
+    certificates = tuple(
+        CertificateExpiry(one.kind, one.expires_at.seconds, one.name, one.host)
+        for one in security.certificates
+    )
+    return SecurityStatus(protection, certificates, tuple(security.warnings))
+
+
+def _failed_checks(answer: admin.GetClusterStatusResponse) -> tuple[str, ...]:
+    """Returns why a node is not ready.
+
+    A node of release 294f089 reports neither readiness nor failed checks, so its status decides.
+    """
+    if answer.ready or answer.failed_checks:
+        return tuple(answer.failed_checks)
+    if answer.not_member:
+        return ("raft: not a member of the cluster",)
+    if not answer.leader:
+        return ("raft: no leader",)
+    lag = answer.commit_index - answer.applied_index
+    return (f"raft: {lag} committed entries behind",) if lag > _APPLY_LAG_MAX else ()
+
+
+def digest(answer: admin.GetDigestResponse) -> results.DigestResult:
+    """Converts the answer of GetDigest."""
+    return results.DigestResult(answer.revision, answer.digest, _cluster(answer))
+
+
+def snapshot(answer: admin.TakeSnapshotResponse) -> results.SnapshotResult:
+    """Converts the answer of TakeSnapshot."""
+    return results.SnapshotResult(
+        answer.revision, answer.index, answer.size_bytes, _cluster(answer)
+    )
+
+
+def snapshot_part(answer: admin.SaveSnapshotResponse) -> results.SnapshotPart:
+    """Converts one message of SaveSnapshot."""
+    return results.SnapshotPart(answer.data, answer.revision, _cluster(answer), answer.sha256)
+
+
+def successor(answer: admin.TransferLeadershipResponse) -> str:
+    """Converts the answer of TransferLeadership to the name of the new leader."""
+    return answer.target
+
+
+def founded(answer: admin.InitClusterResponse) -> results.InitClusterResult:
+    """Converts the answer of InitCluster."""
+    return results.InitClusterResult(tuple(answer.silent), _cluster(answer))
+
+
+def _cluster(answer: Any) -> str:
     return identity_text(answer.cluster_identity)
 
 
@@ -536,6 +660,15 @@ def _write(
     )
 
 
+def _admin(
+    name: str,
+    answer: type[AnswerT],
+    convert: Callable[[AnswerT], ResultT],
+    kind: CallKind = CallKind.NON_IDEMPOTENT,
+) -> Method[AnswerT, ResultT]:
+    return Method("AdminService", name, answer, convert, kind)
+
+
 REGISTER_REQUEST = _write(
     "RegisterRequest", pb.RegisterRequestResponse, registered_request, "register_request"
 )
@@ -565,3 +698,23 @@ DESCRIBE_REQUEST = _read("DescribeRequest", pb.DescribeRequestResponse, describe
 LIST_REQUESTS = _read("ListRequests", pb.ListRequestsResponse, listed)
 SUBSCRIBE = _read("Subscribe", pb.SubscribeResponse, subscription_events)
 WATCH_REQUEST = _read("WatchRequest", pb.WatchRequestResponse, watched)
+
+CLUSTER_STATUS = _admin("GetClusterStatus", admin.GetClusterStatusResponse, cluster, CallKind.READ)
+DIGEST = _admin("GetDigest", admin.GetDigestResponse, digest, CallKind.READ)
+TAKE_SNAPSHOT = _admin("TakeSnapshot", admin.TakeSnapshotResponse, snapshot)
+SAVE_SNAPSHOT = _admin("SaveSnapshot", admin.SaveSnapshotResponse, snapshot_part, CallKind.READ)
+TRANSFER_LEADERSHIP = _admin("TransferLeadership", admin.TransferLeadershipResponse, successor)
+INIT_CLUSTER = _admin("InitCluster", admin.InitClusterResponse, founded)
+LIST_SERVICES = _admin("ListServices", admin.ListServicesResponse, lambda page: page, CallKind.READ)
+SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answer, CallKind.READ)
+BRANCH_USES = _admin(
+    "CountBranchUses", admin.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
+)
+CONSOLE_VIEW = _admin(
+    "GetConsoleView", admin.GetConsoleViewResponse, lambda answer: answer, CallKind.READ
+)
+FORGET_SERVICE = _admin(
+    "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
+)
+ADD_MEMBER = _admin("AddMember", admin.AddMemberResponse, lambda _: None)
+REMOVE_MEMBER = _admin("RemoveMember", admin.RemoveMemberResponse, lambda _: None)

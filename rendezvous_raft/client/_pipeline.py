@@ -13,6 +13,7 @@ gRPC cannot fork while a stream is open. So an idle stream ends, at the latest b
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import math
 import os
@@ -66,6 +67,7 @@ turn. Several hundred of them start the garbage collector, which then visits eve
 timer = background.Scheduler("rendezvous-timer")
 """Not the background thread, which runs the hooks of the application."""
 
+Loop: TypeAlias = asyncio.AbstractEventLoop | background.Scheduler
 MessageT_co = TypeVar("MessageT_co", bound=Message, covariant=True)
 
 
@@ -78,18 +80,6 @@ class StreamCall(Protocol[MessageT_co]):
 
     def cancel(self) -> bool:
         """Ends the call."""
-        ...
-
-
-class Loop(Protocol):
-    """An event loop, or a `Scheduler`."""
-
-    def call_soon_threadsafe(self, callback: Callable[..., object], /, *arguments: Any) -> object:
-        """Calls a function in the thread of the loop."""
-        ...
-
-    def call_soon(self, callback: Callable[[], object], /) -> object:
-        """Calls a function after those that are due. Only for the thread of the loop."""
         ...
 
 

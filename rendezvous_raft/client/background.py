@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.context.session import hurry_hooks
@@ -102,19 +102,10 @@ def _call(function: Callable[..., object], arguments: tuple[object, ...]) -> Non
         _log.exception("A background function of the Rendezvous client has failed")
 
 
-class Gathering(Protocol):
-    """Registrations that wait until their batch is due."""
-
-    request_ids: set[str]
-    """The requests to which they belong."""
-
-    def send_by(self, when_s: float) -> None:
-        """Sends them at this monotonic time, or earlier."""
-
-
 thread = Scheduler("rendezvous-background")
 """Sends registrations, and takes their answers."""
-gathering: set[Gathering] = set()
+gathering: set[Any] = set()
+"""The `Batches` whose next batch is not due yet."""
 node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
 pending: dict[object, object] = {}
@@ -164,7 +155,7 @@ def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
         except BaseException as error:  # noqa: BLE001 - the future has it
             done.set_exception(error)
 
-    prepare_exit()
+    prepare_exit(os.getpid())
     _threads[done] = client
     done.add_done_callback(lambda _: _threads.pop(done, None))
     try:
@@ -200,11 +191,6 @@ def finish_for_exit() -> None:
         finish(client, deadline_s - time.monotonic())
 
 
-def prepare_exit() -> None:
-    """Makes sure that this process calls `finish_for_exit`, also without `atexit`."""
-    _finish_before_a_worker_exits(os.getpid())
-
-
 def offer_summaries(client: object, session: Session | None = None) -> None:
     """Lets a request, by default the current one, send its context with any number of calls."""
     if (session := session or current_session()) is not None:
@@ -225,7 +211,7 @@ def _summarise(client: object, session: Session, branch_ids: Sequence[str]) -> s
 
 
 @cache
-def _finish_before_a_worker_exits(pid: int) -> None:  # noqa: ARG001 - once in each process
+def prepare_exit(pid: int) -> None:  # noqa: ARG001 - once in each process
     """A forked child of `multiprocessing` ends without `atexit`, but runs these finalizers."""
     if (util := sys.modules.get("multiprocessing.util")) is not None:
         util.Finalize(None, finish_for_exit, exitpriority=0)
@@ -233,17 +219,12 @@ def _finish_before_a_worker_exits(pid: int) -> None:  # noqa: ARG001 - once in e
 
 def _finish_imports() -> None:
     """A child hangs in a module that another thread was importing during the fork."""
-    for name in ("_admin", "_connection_failures", "_summary"):
+    for name in ("_connection_failures", "_summary"):
         importlib.import_module(f"rendezvous_raft.client.{name}")
     importlib.import_module("grpc._channel")
 
 
-def _leave_to_the_parent() -> None:
-    failing_since.clear()
-    gathering.clear()
-    pending.clear()
-    _threads.clear()
-
-
-os.register_at_fork(before=_finish_imports, after_in_child=_leave_to_the_parent)
+os.register_at_fork(before=_finish_imports)
+for _work in (gathering, pending, failing_since, _threads):
+    os.register_at_fork(after_in_child=_work.clear)  # the parent does this work
 hurry_hooks.append(hurry)

@@ -12,6 +12,7 @@ During an outage the queue grows, and the writers notice nothing.
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import _messages, background
 from rendezvous_raft.client._calls import Call
+from rendezvous_raft.client._messages import fill_branch
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName
@@ -78,7 +80,7 @@ class Batches(Generic[BranchT]):
         """Whether branches wait for the end of a call."""
         self._due_at = math.inf
         self._sent_at = -math.inf
-        background.prepare_exit()
+        background.prepare_exit(os.getpid())
 
     def add(self, branch: BranchT, *, is_urgent: bool) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer.
@@ -136,7 +138,12 @@ class Batches(Generic[BranchT]):
 
     def _start(self, branches: list[BranchT], *, is_urgent: bool = False) -> None:
         self._calls += 1
-        _Sending(branches, self._end, is_urgent=is_urgent).resume()
+        try:
+            sending = _Sending(branches, self._end, is_urgent=is_urgent)
+        except Exception as error:  # noqa: BLE001 - the branches get it
+            self._end(branches, error)
+        else:
+            sending.resume()
 
     def _end(self, branches: list[BranchT], error: Exception | None) -> None:
         self._calls -= 1
@@ -160,96 +167,68 @@ class Batches(Generic[BranchT]):
 class _Sending(Generic[BranchT]):
     """The call that registers some branches of one request: `Client._call` as a callback."""
 
-    __slots__ = ("_answer", "_attempt", "_branches", "_call", "_end", "_is_urgent", "_report_end")
+    __slots__ = ("_answer", "_attempt", "_branches", "_call", "_client", "_end")
 
     def __init__(
-        self,
-        branches: list[BranchT],
-        end: Callable[[list[BranchT], Exception | None], None],
-        *,
-        is_urgent: bool,
+        self, branches: list[BranchT], end: Callable[..., None], *, is_urgent: bool
     ) -> None:
-        self._branches, self._end, self._is_urgent = branches, end, is_urgent
-        self._call: Call[Any, Any] | None = None
+        self._branches, self._client, self._end = branches, branches[0].client, end
         self._answer: Callable[[], Any] | None = None
         """Returns the answer to the attempt in flight. None: there is no such attempt."""
-        self._report_end: Callable[[RendezvousError | None], None] | None = None
+        self._client._check_open()
+        session, ids = branches[0].session, self._client._ids
+        request: pb.RegisterBranchRequest | pb.RegisterBranchesRequest
+        method: _messages.Method[Any, Any] = _messages.REGISTER_BRANCH
+        if len(branches) == 1:
+            request = pb.RegisterBranchRequest(request_id=session.request_id)
+            new = [fill_branch(request.branch, branches[0].spec, session, ids)]
+        else:
+            method = _messages.REGISTER_BRANCHES
+            request = pb.RegisterBranchesRequest(request_id=session.request_id)
+            new = [fill_branch(request.branches.add(), one.spec, session, ids) for one in branches]
+        timeout_s = self._client._default_timeout_s if is_urgent else REGISTRATION_S
+        self._call = Call(method, request, timeout_s, registers=tuple(new), may_delay=not is_urgent)
+        self._attempt = self._call.start(self._client._routes)
 
     def resume(self) -> None:
         """Continues the call: at its start, when an attempt has ended, and after a pause."""
-        self._branches[0].variables.run(self._resume)
-
-    def _resume(self) -> None:
-        client = self._branches[0].client
+        variables = self._branches[0].variables
         try:
-            if (call := self._call) is None:
-                client._check_open()
-                call = self._call = self._new_call(client)
-                self._attempt = call.start(client._routes)
-            try:
-                if (answer := self._advance(client, call)) is None:
-                    return
-            except RendezvousError as error:
-                self._retry(client, call, error)
+            if not variables.run(self._advance):
                 return
-            self._succeed(client, call, answer)
         except Exception as error:  # noqa: BLE001 - the branches get it
-            self._end(self._branches, error)
+            if isinstance(error, RendezvousError):
+                self._call.fail(error)
+            variables.run(self._end, self._branches, error)
         else:
             self._end(self._branches, None)
 
-    def _new_call(self, client: Client | AsyncClient) -> Call[Any, Any]:
-        session, fill = self._branches[0].session, _messages.fill_branch
-        timeout_s = client._default_timeout_s if self._is_urgent else REGISTRATION_S
-        call: Call[Any, Any]
-        if len(self._branches) == 1:
-            one = pb.RegisterBranchRequest(request_id=session.request_id)
-            ids = [fill(one.branch, self._branches[0].spec, session, client._ids)]
-            call = Call(_messages.REGISTER_BRANCH, one, timeout_s)
-        else:
-            many = pb.RegisterBranchesRequest(request_id=session.request_id)
-            ids = [fill(many.branches.add(), b.spec, session, client._ids) for b in self._branches]
-            call = Call(_messages.REGISTER_BRANCHES, many, timeout_s)
-        call.registers, call.may_delay = tuple(ids), not self._is_urgent
-        return call
-
-    def _advance(self, client: Client | AsyncClient, call: Call[Any, Any]) -> Any:
-        """Returns the answer, or sends the call and returns None."""
+    def _advance(self) -> bool:
+        """Returns whether the branches are registered. If not, `resume` will run again."""
+        client, call, transport = self._client, self._call, self._client._transport
         take_answer, self._answer = self._answer, None
-        if take_answer is None:
-            if client._hooks is not None:
-                self._report_end = call.report(self._attempt, client._hooks)
-            if item := client._transport.start_shared(call, self._attempt, self.resume):
-                self._answer = item.answer
-                return None
-        elif (answer := take_answer()) is not None:
-            return answer
-        self._answer = client._transport.start_alone(call, self._attempt, self.resume)
-        return None
-
-    def _retry(
-        self, client: Client | AsyncClient, call: Call[Any, Any], error: RendezvousError
-    ) -> None:
-        if self._report_end is not None:
-            self._report_end(error)
-        client._transport.excuse_refusal(error, call.sent_at)
         try:
-            self._attempt = call.retry(self._attempt, error, is_closed=client._transport.closed)
-        except RendezvousError as final:
-            call.fail(final)
-            raise
-        background.failing_since.setdefault(client, time.monotonic())
-        background.thread.call_at(call.sent_at, self.resume)
-
-    def _succeed(self, client: Client | AsyncClient, call: Call[Any, Any], answer: Any) -> None:
-        if self._report_end is not None:
-            self._report_end(None)
+            if take_answer is None:
+                if client._hooks is not None:
+                    call.report_start(self._attempt, client._hooks)
+                self._answer = transport.start(call, self._attempt, self.resume)
+                return False
+            if (answer := take_answer()) is None:
+                self._answer = transport.start_alone(call, self._attempt, self.resume)
+                return False
+        except RendezvousError as error:
+            call.report_end(error)
+            transport.excuse_refusal(error, call.sent_at)
+            self._attempt = call.retry(self._attempt, error, is_closed=transport.closed)
+            background.failing_since.setdefault(client, time.monotonic())
+            background.thread.call_at(call.sent_at, self.resume)
+            return False
+        call.report_end(None)
         call.answered(self._attempt)
-        self._branches[0].session.acknowledge(
-            call.registers,
-            revision=answer.revision,
-            cluster_identity=identity_text(answer.cluster_identity),
-        )
+        cluster = identity_text(answer.cluster_identity)
+        session = self._branches[0].session
+        session.acknowledge(call.registers, revision=answer.revision, cluster_identity=cluster)
         if answer.unannounced or answer.HasField("node_time"):
             with suppress(UnknownName):  # The branch is registered, and its readers get the error.
                 client._mistakes.check(call.method.convert(answer))
+        return True

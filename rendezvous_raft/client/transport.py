@@ -56,18 +56,9 @@ if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import ClientTlsFiles, WatchedFiles
 
 __all__ = [
-    "CHANNEL_OPTIONS",
-    "AnswerT",
-    "AsyncTransport",
-    "Attempt",
-    "Call",
-    "CallKind",
-    "Method",
-    "ResultT",
-    "SyncTransport",
-    "error_from_call",
-    "has_green_threads",
-]
+    "CHANNEL_OPTIONS", "AnswerT", "AsyncTransport", "Attempt", "Call", "CallKind", "Method",
+    "ResultT", "SyncTransport", "error_from_call", "has_green_threads",
+]  # fmt: skip
 """What other packages need, such as the test kit, which replaces the transport of its clients."""
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
@@ -204,24 +195,25 @@ class Transport:
             with self._here().connection(endpoint, is_long=is_long) as connection:
                 yield connection.stub(method), timeout_s
         except grpc.RpcError as error:
-            raise _error_from_call(error, method.kind, endpoint, timeout_s) from error
+            failed = cast("FailedCall", error)  # the error is the call, but its type hides that
+            raise error_from_call(failed, method.kind, endpoint, timeout_s) from error
         except ValueError:
             self._raise_if_closed()
             raise
 
-    def start_shared(
+    def start(
         self, call: Call[AnswerT, ResultT], attempt: Attempt, wake: Callable[[], object]
-    ) -> Item[AnswerT] | None:
-        """Puts a call on the shared stream. Only for the background thread, which also runs `wake`.
+    ) -> Callable[[], AnswerT | None]:
+        """Does what `start_alone` does, if possible on the shared stream.
 
-        Returns None if the call must travel alone.
+        Only for the background thread. An answer of None means that the call must travel alone.
         """
         if (pipeline := self._pipeline_for(call.method, attempt.endpoint)) is None:
-            return None
+            return self.start_alone(call, attempt, wake)
         item = Item(call, attempt, wake, background.thread)
         pipeline.submit(item)
         pipeline.flush_soon(background.thread)
-        return item
+        return item.answer
 
     def start_alone(
         self, call: Call[AnswerT, ResultT], attempt: Attempt, wake: Callable[[], object]
@@ -279,7 +271,7 @@ class Transport:
             with connection.while_current(call) if is_endless else nullcontext():
                 yield
         except grpc.RpcError as failure:
-            error = _error_from_stream(failure, endpoint)
+            error = error_from_stream(cast("FailedCall", failure), endpoint, STREAM_S_MAX)
             self.excuse_refusal(error, started_at)
             if is_endless and connection.is_outdated and not self.closed:
                 # The same error as at the maximum age: callers know it, and it blames no endpoint.
@@ -531,17 +523,6 @@ def _open_channel(credentials: grpc.ChannelCredentials | None, endpoint: str) ->
 
 def _open_with_files(files: WatchedFiles | None, endpoint: str) -> grpc.Channel:
     return _open_channel(None if files is None else files.credentials, endpoint)
-
-
-def _error_from_call(
-    error: grpc.RpcError, kind: CallKind, endpoint: str, timeout_s: float
-) -> RendezvousError:
-    # The error is the call, but its type hides that.
-    return error_from_call(cast("FailedCall", error), kind, endpoint, timeout_s)
-
-
-def _error_from_stream(error: grpc.RpcError, endpoint: str) -> RendezvousError:
-    return error_from_stream(cast("FailedCall", error), endpoint, STREAM_S_MAX)
 
 
 def has_green_threads() -> bool:

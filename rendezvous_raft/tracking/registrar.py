@@ -43,7 +43,6 @@ WRITTEN = (
 NOT_REGISTERED = "The branch %s was not registered, so its readers may wait until they time out: %s"
 NOT_CLOSED = "Waits for the branch %s block until it expires, although its write failed: %s"
 
-_PLAIN_CLIENTS = (Client, AsyncClient)
 _log = logging.getLogger("rendezvous_raft.shims.tracking")
 
 
@@ -167,7 +166,7 @@ def _work_of(client: Client | AsyncClient) -> _Work:
 
 def _takes_batches(client: Client | AsyncClient) -> bool:
     """Returns False for a subclass, whose methods must be called, and with green threads."""
-    return type(client) in _PLAIN_CLIENTS and not has_green_threads()
+    return type(client) in {Client, AsyncClient} and not has_green_threads()
 
 
 def _submit(client: Client | AsyncClient, session: Session, branch: Registration) -> None:
@@ -200,13 +199,15 @@ def _start(
     client: Client | AsyncClient, steps: Callable[[], Coroutine[Any, Any, None]]
 ) -> BaseException | None:
     """Starts a worker. Returns why it cannot start, or None."""
-    run: Callable[[Coroutine[Any, Any, None]], None] = run_now
-    if isinstance(client, AsyncClient):
-        run = partial(copy_context().run, asyncio.run)
-    worker = background.run_in_thread(client, lambda: run(steps()))
+    is_async, variables = isinstance(client, AsyncClient), copy_context()
+
+    def run() -> None:
+        return variables.run(lambda: asyncio.run(steps())) if is_async else run_now(steps())
+
+    worker = background.run_in_thread(client, run)
     error = worker.exception() if worker.done() else None
     if isinstance(error, Overloaded) and background.thread.is_current:
-        run(steps())  # Python 3.12 starts no thread while the process waits for its last writes.
+        run()  # Python 3.12 starts no thread while the process waits for its last writes.
         return None
     return error
 

@@ -9,7 +9,7 @@ import pytest
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _admin, _messages, results
+from rendezvous_raft.client import _messages, results
 from rendezvous_raft.errors import InternalError
 from rendezvous_raft.types import BranchKind, Role, Status, Verdict, WaitOutcome
 
@@ -102,7 +102,7 @@ def test_every_enum_value_of_the_contract_is_known() -> None:
     assert len(_messages._OUTCOMES) == len(types.WaitOutcome.values()) - 1 == len(outcomes)
     assert len(_messages._BRANCH_KINDS) == len(types.BranchKind.values()) - 1 == len(BranchKind)
     assert len(_messages._VERDICTS) == len(types.Verdict.values()) == len(Verdict) + 1
-    assert len(_admin._ROLES) == len(admin.Role.values()) - 1 == len(Role)
+    assert len(_messages._ROLES) == len(admin.Role.values()) - 1 == len(Role)
     kinds = pb.SubscriptionEventKind.values()
     assert len(_messages._EVENT_KINDS) == len(kinds) - 1 == len(results.SubscriptionEventKind)
 
@@ -121,8 +121,8 @@ def test_unknown_values_are_faults() -> None:
 
 def test_a_role_that_is_not_known_is_none() -> None:
     answer = admin.GetClusterStatusResponse(members=[admin.Member(name="n2")])
-    assert _admin.cluster(answer).role is None
-    assert _admin.cluster(answer).members[0].role is None
+    assert _messages.cluster(answer).role is None
+    assert _messages.cluster(answer).members[0].role is None
 
 
 @pytest.mark.parametrize(
@@ -143,10 +143,10 @@ def test_a_role_that_is_not_known_is_none() -> None:
         (_messages.dependencies, pb.FetchDependenciesResponse, results.Dependencies),
         (_messages.described, pb.DescribeRequestResponse, results.RequestDescription),
         (_messages.listed, pb.ListRequestsResponse, results.RequestPage),
-        (_admin.cluster, admin.GetClusterStatusResponse, results.ClusterDescription),
-        (_admin.digest, admin.GetDigestResponse, results.DigestResult),
-        (_admin.snapshot, admin.TakeSnapshotResponse, results.SnapshotResult),
-        (_admin.snapshot_part, admin.SaveSnapshotResponse, results.SnapshotPart),
+        (_messages.cluster, admin.GetClusterStatusResponse, results.ClusterDescription),
+        (_messages.digest, admin.GetDigestResponse, results.DigestResult),
+        (_messages.snapshot, admin.TakeSnapshotResponse, results.SnapshotResult),
+        (_messages.snapshot_part, admin.SaveSnapshotResponse, results.SnapshotPart),
     ],
 )
 def test_results_have_the_fields_of_the_contract(
@@ -184,5 +184,5 @@ def test_a_bare_event_of_an_older_node_is_understood() -> None:
 def test_the_status_of_an_older_node_decides_whether_it_is_ready(
     fields: dict, failed: tuple
 ) -> None:
-    status = _admin.cluster(admin.GetClusterStatusResponse(**fields))
+    status = _messages.cluster(admin.GetClusterStatusResponse(**fields))
     assert (status.ready, status.failed_checks) == (not failed, failed)
