@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import click
 
-from rendezvous_raft.cli.all_nodes import session_for, shards_at
-from rendezvous_raft.cli.options import DURATION
+from rendezvous_raft.admin.shards import forget_service
+from rendezvous_raft.cli.options import timeout_option
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import ExitCode, examples, fail, run, session_of, shared_options
-
-_timeout_option = click.option(
-    "--timeout", type=DURATION, help="Give up after this time, such as 500ms.  [default: 10s]"
-)
 
 
 @click.group()
@@ -24,10 +20,10 @@ def service() -> None:
 
 
 @service.command("list", epilog=examples("rendezvous service list"))
-@_timeout_option
+@timeout_option
 @shared_options
 @click.pass_context
-def list_services(ctx: click.Context, /, *, timeout: float | None) -> None:
+def list_services(ctx: click.Context, /, *, timeout: float) -> None:
     """List the announced services with their regions."""
     session = session_of(ctx)
 
@@ -51,26 +47,17 @@ def list_services(ctx: click.Context, /, *, timeout: float | None) -> None:
 )
 @click.argument("name", metavar="SERVICE")
 @click.option("--region", default="", help="Forget only this region.  [default: all regions]")
-@_timeout_option
+@timeout_option
 @shared_options
 @click.pass_context
-def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float | None) -> None:
+def forget(ctx: click.Context, /, *, name: str, region: str, timeout: float) -> None:
     """Forget a service that is retired, or that a monitor has announced by mistake.
 
     Stop its monitors first, or they announce it again. Its branches stay as they are. All shards
     forget it.
     """
     session = session_of(ctx)
-
-    async def work() -> tuple[str, ...]:
-        forgotten: dict[str, None] = {}
-        for one in [session_for(session, shard) for shard in await shards_at(session)] or [session]:
-            async with one.connect(one.endpoints) as client:
-                found = await client.forget_service(name, region=region, timeout=timeout)
-            forgotten |= dict.fromkeys(found)
-        return tuple(forgotten)
-
-    regions = run(session, work, writes=True)
+    regions = run(session, lambda: forget_service(session, name, region, timeout), writes=True)
     if not regions:
         place = f" in the region {region!r}" if region else ""
         raise fail(
