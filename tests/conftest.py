@@ -31,7 +31,7 @@ settings.register_profile("ci", _UNTIMED, max_examples=200)
 settings.register_profile("long", _UNTIMED, max_examples=10_000)
 settings.load_profile("dev")
 
-pytest_plugins = ["plugins.isolation", "plugins.parts", "plugins.released"]
+pytest_plugins = ["support.isolation", "support.parts", "support.released"]
 
 OF_THE_TESTS = {"RENDEZVOUS_REQUIRE_SERVERS", "RENDEZVOUS_CRASH_POINTS"}
 """Variables that are meant for the tests."""
@@ -52,6 +52,9 @@ def pytest_configure(config: pytest.Config) -> None:
     from rendezvous_raft.server import descriptors
 
     descriptors.set_limit()  # Nodes run in this process, and macOS allows only 256 by default.
+    # Hypothesis looks for the owner of its random generator with `gc.get_referrers`. On Python
+    # 3.14, `gc.freeze()` in `pytest_collection_finish` hides that owner, and the warning is false.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     option = config.option
     if hasattr(config, "workerinput"):
         return  # the controller has decided
