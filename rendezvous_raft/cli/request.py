@@ -38,7 +38,6 @@ from rendezvous_raft.cli.session import (
     session_of,
     shared_options,
 )
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.results import (
     CheckResult,
     Dependencies,
@@ -47,6 +46,7 @@ from rendezvous_raft.client.results import (
     RequestSummary,
     ScopeDescription,
 )
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.types import Consistency, Status
 
 LIST_MAX = 10_000

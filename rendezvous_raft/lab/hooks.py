@@ -16,7 +16,6 @@ import aiohttp
 
 from rendezvous_raft.admin.load import Tally
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.context import CONTEXT_HEADER
 from rendezvous_raft.devcluster.node_process import NodeProcess
 from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
@@ -24,6 +23,7 @@ from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import SERVICE
 from rendezvous_raft.lab.report import Panel, Report
 from rendezvous_raft.lab.stores.sql import PostgresStore
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.settings.toml import to_toml
 
 REGION = "us"

@@ -12,9 +12,9 @@ from support.cluster import JumpingClock, VirtualCluster
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import errors
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.node.calls import Freshness, SubscriptionKey
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import HOME, request_id_in
 from rendezvous_raft.server.api import shard_service
 from rendezvous_raft.server.api.metadata_service import MetadataService

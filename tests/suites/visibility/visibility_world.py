@@ -12,10 +12,10 @@ from support.cluster import JumpingClock, VirtualCluster
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import AsyncClient, RendezvousContext, RendezvousError
 from rendezvous_raft.client._errors import error_from_failure
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.monitor import close_visible_branches
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.drain import DrainSignal
