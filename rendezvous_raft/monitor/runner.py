@@ -8,6 +8,7 @@ exits with status 1.
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -249,6 +250,7 @@ async def _serve_until_signal(config: MonitorConfig) -> None:
 
     async def report_start() -> None:
         await process.wait_started()
+        gc.freeze()  # otherwise each full collection visits all modules
         systemd.started(is_live=lambda: True)  # like /livez: the event loop runs
 
     reporting = asyncio.create_task(report_start())

@@ -36,6 +36,7 @@ from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import ID_BYTES_MAX
 from rendezvous_raft.protocol.markers import Layout, bid_of
+from rendezvous_raft.protocol.shard_map import with_hint
 from rendezvous_raft.tracking.blocks import (
     confirm_writes,
     is_confirming,
@@ -101,7 +102,7 @@ class _Writes:
             branch_id = None
         if branch_id is not None:
             is_rejected = _is_never_rejected
-        branch_id = branch_id or _ids.branch_id(self.service)
+        branch_id = branch_id or with_hint(_ids.branch_id(self.service), request_id)
         if is_compat := self.layout.is_compat:
             branch_id = bid_of(branch_id, request_id)
             if len(branch_id) > ID_BYTES_MAX:

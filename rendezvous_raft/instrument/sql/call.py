@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextlib import suppress as ignore
+from functools import partial
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
@@ -261,7 +262,7 @@ class Call:
             origin=origin,
             is_async=self._link.is_async,
             witness=witness,
-            ulid=facts.clock.ulid,
+            ulid=partial(facts.clock.ulid, self._session.request_id),
             locator=BESIDE + facts.origin.encode(),  # as released readers expect it
         )
 
