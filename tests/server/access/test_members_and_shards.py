@@ -17,8 +17,8 @@ from support.waiting import until
 from rendezvous_raft import AsyncClient, InvalidArgument, PermissionDenied
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.client import MemberSpec
-from rendezvous_raft.client._ids import IdFactory
 from rendezvous_raft.client.shard_admin import ShardAdmin
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.server.access.status import NO_LIST
 from rendezvous_raft.settings.node import NodeConfig
