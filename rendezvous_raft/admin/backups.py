@@ -15,7 +15,7 @@ from typing import BinaryIO
 from rendezvous_raft.admin.failures import Cause, OperationFailed, reason_at
 from rendezvous_raft.admin.members import shards_at, target_for
 from rendezvous_raft.admin.target import Note, Target
-from rendezvous_raft.errors import NoLeader, RendezvousError, Unavailable
+from rendezvous_raft.errors import RendezvousError, Unavailable
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.system import syncing
 
@@ -71,7 +71,7 @@ async def save_backup(
         _sync_names(file.parent)
     except OSError as error:
         raise OperationFailed(
-            f"{file} cannot be written: {error}",
+            f"{file} cannot be written: {error.strerror or error}",
             next_step="choose a directory with enough space that you may write to",
             effect="the backup was not saved",
         ) from None
@@ -119,8 +119,9 @@ async def _receive(target: Target, part: BinaryIO, *, local: bool, note: Note) -
             note(f"{address}: {reason}; trying the next node")
     try:
         return await _receive_from(target, last, part, local=local, note=note)
-    except NoLeader:
-        note("without a leader, --local saves what one node has")
+    except RendezvousError as error:
+        if error.retryable and not local:
+            note("without a leader, --local saves what one node has")
         raise
 
 

@@ -119,6 +119,7 @@ async def _at_leader(target: Target, send: Callable[[MemberAnswer, str], Awaitab
 
     `send` gets the leader, and the endpoints of all members that answer, the leader first.
     """
+    deadline_s = time.monotonic() + CHANGE_TIMEOUT_S
     for attempt in range(1, LEADER_ATTEMPTS_MAX + 1):
         answers = await ask_as_allowed(target)
         leader = leader_of(answers)
@@ -128,8 +129,11 @@ async def _at_leader(target: Target, send: Callable[[MemberAnswer, str], Awaitab
                 return await send(leader, ",".join((leader.address, *others)))
             except Unavailable as error:
                 # `Unavailable` means that nothing was changed, so another leader can do it.
-                if error.leader == leader.name or attempt == LEADER_ATTEMPTS_MAX:
+                is_last = attempt == LEADER_ATTEMPTS_MAX or time.monotonic() >= deadline_s
+                if error.leader == leader.name or is_last:
                     raise
+        if time.monotonic() >= deadline_s:
+            break
         await asyncio.sleep(POLL_INTERVAL_S)
     raise _no_leader(answers)
 

@@ -7,11 +7,17 @@ import secrets
 import time
 from collections.abc import Iterator
 
+from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.figures import cell
 from rendezvous_raft.admin.load import Tally, drive
 from rendezvous_raft.admin.target import Note, Target
 from rendezvous_raft.client import AsyncClient, CloseSpec
-from rendezvous_raft.errors import BranchNotFound, PermissionDenied, RendezvousError
+from rendezvous_raft.errors import (
+    BranchNotFound,
+    DeadlineExceeded,
+    PermissionDenied,
+    RendezvousError,
+)
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 
 SERVICE = "rendezvous-check-perf"
@@ -28,10 +34,18 @@ async def check_perf(
     """Sends `rate` requests per second. `warn` hears of branches that could not be closed.
 
     Raises:
-        RendezvousError: No leader answers, or the certificate may not write. Nothing was sent.
+        OperationFailed: No leader answers. Nothing was sent.
+        RendezvousError: No node answers, or the certificate may not write. Nothing was sent.
     """
     async with target.connect(target.endpoints) as client:
-        await client.list_requests(page_size=1, timeout=TIMEOUT_S)  # needs a leader
+        try:
+            await client.list_requests(page_size=1, timeout=TIMEOUT_S)  # needs a leader
+        except DeadlineExceeded as error:
+            raise OperationFailed(
+                f"the cluster has no leader, or its leader does not answer: {error.message}",
+                next_step="see `rendezvous check health`",
+                cause=Cause.UNREACHABLE,
+            ) from None
         await _check_role(client)
         note(f"Sending {rate} requests per second for {seconds:g} s.")
         check = PerfCheck(client, warn)

@@ -368,7 +368,7 @@ REVOKE_EPILOG = examples(
     "rendezvous cert revoke --serial 5f3a9c   # if the file is gone",
     "rendezvous cert revoke                   # only write the list, even if it is empty",
     more="Copy the list to the file that the setting `grpc_tls_crl` names, on every node. Nodes"
-    " read it without a restart. It applies to clients, not to connections between members.",
+    " read it without a restart. It applies to clients and to members.",
 )
 
 

@@ -13,7 +13,7 @@ from fake_cluster import FakeCluster, Invoke
 from rendezvous_raft import AsyncClient, Client
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.cli.session import ExitCode
-from rendezvous_raft.errors import NoLeader, Overloaded
+from rendezvous_raft.errors import DeadlineExceeded, NoLeader, Overloaded
 from rendezvous_raft.testing import TestServer
 
 
@@ -78,6 +78,7 @@ def test_sigterm_closes_the_branches(endpoint: str, monkeypatch: pytest.MonkeyPa
     assert state(endpoint)[1] == 0
 
 
-def test_no_load_without_a_leader(invoke: Invoke, cluster: FakeCluster) -> None:
-    cluster.answers["list_requests"] = NoLeader("no leader")
+@pytest.mark.parametrize("error", [NoLeader("no leader"), DeadlineExceeded("no answer")])
+def test_no_load_without_a_leader(invoke: Invoke, cluster: FakeCluster, error) -> None:
+    cluster.answers["list_requests"] = error
     assert invoke("check perf").exit_code == ExitCode.UNREACHABLE

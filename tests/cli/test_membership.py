@@ -45,6 +45,14 @@ def test_without_a_leader_they_exit_3(
     assert invoke(f"cluster {command}").exit_code == ExitCode.UNREACHABLE
 
 
+def test_a_change_is_not_repeated_after_its_time(invoke, cluster, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.admin.membership.CHANGE_TIMEOUT_S", 0.0)
+    cluster.answers["transfer_leadership"] = errors.Unavailable("the follower is not connected")
+    outcome = invoke("cluster transfer-leader n2")
+    assert (outcome.exit_code, cluster.count("transfer_leadership")) == (ExitCode.UNREACHABLE, 1)
+    assert "the follower is not connected" in outcome.stderr
+
+
 def test_add_asks_the_leader_and_waits_for_the_vote(
     invoke: Invoke, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
