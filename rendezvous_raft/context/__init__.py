@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import ContextDecorator, contextmanager
 from contextvars import Context, ContextVar, Token
 from functools import partial, wraps
 from types import TracebackType
@@ -140,8 +140,34 @@ def fold_revision(revision: int, cluster_identity: str = "") -> None:
         session.fold(revision, cluster_identity)
 
 
-@contextmanager
-def use_context(context: RendezvousContext | None) -> Generator[Session | None]:
+class _Using(ContextDecorator):
+    """Makes a session, or a new one for a context, the current one within a `with` block.
+
+    A generator would keep five more objects for each request, which the garbage collector visits.
+    """
+
+    __slots__ = ("_block", "_request", "_token")
+
+    def __init__(self, request: Session | RendezvousContext | None) -> None:
+        self._request = request
+
+    def __enter__(self) -> Session | None:
+        request = self._request
+        session = self._request = (
+            Session(request) if isinstance(request, RendezvousContext) else request
+        )
+        self._block, self._token = _begin(session)
+        return session
+
+    def __exit__(self, *_: object) -> None:
+        _end(self._block, self._token)
+
+    def _recreate_cm(self) -> _Using:
+        """Gives each call of a decorated function its own block."""
+        return _Using(self._request)
+
+
+def use_context(context: RendezvousContext | None) -> _Using:
     """Makes a received context the current one within the block.
 
     Calls of a client within the block belong to its request. With None, they belong to no request.
@@ -152,26 +178,17 @@ def use_context(context: RendezvousContext | None) -> Generator[Session | None]:
         ...     current_context().min_revision
         7
     """
-    block, token = _begin(None if context is None else Session(context))
-    try:
-        yield block.session
-    finally:
-        _end(block, token)
+    return _Using(context)
 
 
-@contextmanager
-def use_session(session: Session | None) -> Generator[Session | None]:
+def use_session(session: Session | None) -> _Using:
     """Makes a session the current one within the block, for the clients.
 
     Another task or thread may end the block, as frameworks do with the second half of a generator.
     The session then is no longer the current one there, nor where the block was entered. Tasks that
     were started in the block keep it.
     """
-    block, token = _begin(session)
-    try:
-        yield session
-    finally:
-        _end(block, token)
+    return _Using(session)
 
 
 @contextmanager

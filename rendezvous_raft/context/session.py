@@ -118,7 +118,7 @@ class _Progress:
         self.replaced: tuple[str, ...] = ()
         self.unneeded: dict[str, None] = {}
         """Markers that the request has dropped while their registration is still in flight."""
-        self.unsent: set[str] = set()
+        self.unsent: dict[str, None] = {}
         """The markers that the request has named since its context was last taken."""
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
@@ -215,7 +215,9 @@ class Session:
         if progress.deferred is None:
             return
         with progress.lock:
-            deferred, progress.deferred = progress.deferred or {}, None
+            deferred, progress.deferred = progress.deferred, None
+            if not deferred:
+                return
             progress.own.update(dict.fromkeys(deferred))
         for register in deferred.values():
             register()
@@ -333,7 +335,7 @@ class Session:
         with progress.lock:
             progress.markers[branch_id] = origin
             progress.changes += 1
-            progress.unsent.add(branch_id)
+            progress.unsent[branch_id] = None
             progress.registrations[branch_id] = 1
             progress.has_writes = True
             if is_registered:
@@ -351,7 +353,7 @@ class Session:
         progress = self._progress
         with progress.lock:
             for branch_id in branch_ids:
-                progress.unsent.discard(branch_id)
+                progress.unsent.pop(branch_id, None)
                 if progress.deferred:
                     progress.deferred.pop(branch_id, None)
                 if progress.markers.pop(branch_id, None) is not None and not keeps_branches:

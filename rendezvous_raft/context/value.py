@@ -122,16 +122,15 @@ class RendezvousContext(_Snapshot):
     def _encode(self) -> str:
         if len(self.unacknowledged) > CONTEXT_BRANCHES_MAX:
             raise too_much("context_branches_max", len(self.unacknowledged), CONTEXT_BRANCHES_MAX)
-        fields = [_FORMAT_VERSION, f"r={self.request_id}"]  # ids need no quoting
+        text = f"{_FORMAT_VERSION};r={self.request_id}"  # ids need no quoting
         if self.zone is not None:
-            fields.append(f"z={_quoted(self.zone)}")
+            text += f";z={_quoted(self.zone)}"
         if self.min_revision:
-            fields.append(f"v={self.min_revision}")
+            text += f";v={self.min_revision}"
         if self.cluster_identity:
-            fields.append(f"c={self.cluster_identity}")
+            text += f";c={self.cluster_identity}"
         if self.unacknowledged:
-            fields.append("q=" + ",".join(self.unacknowledged))
-        text = ";".join(fields)
+            text += ";q=" + ",".join(self.unacknowledged)
         if len(text) > CONTEXT_BYTES_MAX:
             raise too_much("context_bytes_max", len(text), CONTEXT_BYTES_MAX)
         return text

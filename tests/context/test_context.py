@@ -505,3 +505,14 @@ def test_blocks_that_end_elsewhere_do_not_pile_up() -> None:
     kept = [session for session in gc.get_objects() if type(session) is Session]
     assert sum(session.request_id == "piled-up" for session in kept) <= 2
     assert current_context() is None  # leaves the last block, which the next test would inherit
+
+
+def test_each_call_of_a_decorated_function_gets_its_own_session():
+    @use_context(RendezvousContext("r1", min_revision=3))
+    def handle(revision):
+        before = current_context().min_revision
+        fold_revision(revision)
+        return before
+
+    assert [handle(7), handle(9)] == [3, 3]
+    assert current_context() is None

@@ -8,6 +8,7 @@ import pytest
 from visibility_deployment import RULES, Deployment
 
 from chaos.benches.virtual_time import run_virtual
+from rendezvous_raft.client.checks import find_request
 from rendezvous_raft.context import current_context, late, session
 from rendezvous_raft.instrument import cluster, hold_async, holds
 from rendezvous_raft.tracking import closes
@@ -64,11 +65,17 @@ def take_context(world, work):
         current_context()
 
 
+def name_to_a_node(world, work):
+    with world.within(work):
+        find_request(None)  # as each call of a client does
+
+
 @pytest.mark.parametrize(
     "share",
     [
         Deployment.send,
         take_context,
+        name_to_a_node,
         lambda _, work: work.session.note_shared(),
         lambda _, work: work.session.unacknowledged,
         lambda _, work: work.session.is_registering,
