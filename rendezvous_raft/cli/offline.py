@@ -118,7 +118,7 @@ def _entry_range(ctx: click.Context, param: click.Parameter, value: str | None) 
     if value is None:
         return None
     match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", value)
-    if match is None:
+    if match is None or int(match[1]) > int(match[2] or match[1]):
         raise click.BadParameter(
             f"{value!r} is not an index such as 120, or a range such as 120..140",
             ctx=ctx,

@@ -184,7 +184,7 @@ def test_inspect_decodes_entries(invoke: Invoke, directory: Path) -> None:
     assert "post-8" not in invoke("wal inspect", str(directory), "--entries", "5..7").stdout
 
 
-@pytest.mark.parametrize("wrong", ["x", "1..", "1-2", "-1"])
+@pytest.mark.parametrize("wrong", ["x", "1..", "1-2", "-1", "5..2"])
 def test_a_wrong_range_is_a_usage_error(invoke: Invoke, directory: Path, wrong: str) -> None:
     assert invoke("wal inspect", str(directory), f"--entries={wrong}").exit_code == ExitCode.USAGE
 
