@@ -70,7 +70,7 @@ def set_up_cluster(
         notes.append(f"everybody can read the passwords in {monitors}; run: chmod o-r {monitors}")
     steps = [f"Keep {monitors} out of version control. Next:"]
     if primary.definition() and not apply_schema:
-        steps.append("  # the markers need a place: run this command again with --apply-schema")
+        steps.append("  # unless the markers have a place already, repeat this with --apply-schema")
     steps += [
         f"  rendezvous dev --monitors {monitors}  # keep it running",
         "  rendezvous doctor",

@@ -172,7 +172,7 @@ class Session:
         """Returns the session of a new request whose id others can only learn from its context."""
         session = cls.blank(request_id, None, is_new=True)
         session._progress.is_private = True  # noqa: SLF001 - the same class
-        session._progress.deferred = None if onlookers else {}  # noqa: SLF001
+        session._progress.deferred = {}  # noqa: SLF001
         return session
 
     @property
@@ -203,7 +203,7 @@ class Session:
         """
         progress = self._progress
         with progress.lock:
-            if progress.deferred is None:
+            if progress.deferred is None or onlookers:
                 return False
             progress.deferred[branch_id] = register
             progress.own.pop(branch_id, None)

@@ -39,6 +39,7 @@ from rendezvous_raft.monitor.prober import Prober
 from rendezvous_raft.monitor.schedule import INTERVAL_MAX_S, Schedule
 from rendezvous_raft.monitor.shards import ALL, Shards
 from rendezvous_raft.monitor.subscriber import Subscriber
+from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.limits import PENDING_MAX
 from rendezvous_raft.protocol.shard_map import ANY_REQUEST, request_id_in
 from rendezvous_raft.types import BranchId
@@ -56,6 +57,8 @@ EARLY_CLOSES_MAX = 4_096
 EARLY_PAUSE_S = 10.0
 """How long a monitor sends no such closes after one was in vain. Each occupies a node and a call
 for `REGISTRATION_MAX_S`, and not every writer registers its branches."""
+LOOK_UP_AGE_S = 0.2
+"""A node asks for a branch only after it has been missing for a little longer than this."""
 CLOCK_SKEW_S = 5.0
 """Differences between the clocks of two machines up to this size are expected."""
 
@@ -375,7 +378,7 @@ class Monitor:
             self._schedule.reported_first(now - since)
             self._found(known, now)
         else:
-            self._schedule.add(branch_id, since)
+            self._schedule.add(branch_id, since, is_late=self._may_be_look_up(event))
             self._prober.schedule_changed()
 
     def closed(self, event: SubscriptionEvent) -> None:
@@ -557,6 +560,14 @@ class Monitor:
         elif is_closed and self._feeds is not None:
             self._feeds.closed(branch_id, was_reported=known.reported)
         return known
+
+    def _may_be_look_up(self, event: SubscriptionEvent) -> bool:
+        """Returns whether a reader probably waits already, for a write that nobody registered.
+
+        A feed has passed such a marker, and the usual lags say nothing about it.
+        """
+        before = horizon.as_digits(int((self._wall_s() - LOOK_UP_AGE_S) * 1_000))
+        return not event.locator and bool(horizon.covered([event.branch_id], before))
 
     def _opened_since(self, event: SubscriptionEvent, now: float) -> float:
         """Estimates when a branch was registered that arrived after the list.

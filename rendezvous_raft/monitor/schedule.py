@@ -121,18 +121,18 @@ class Schedule:
         """Seconds from the registration of a new branch to the first probe for it (M5)."""
         return min(self._usual_lags()[0], INTERVAL_MAX_S)
 
-    def add(self, branch_id: BranchId, at: float) -> None:
+    def add(self, branch_id: BranchId, at: float, *, is_late: bool = False) -> None:
         """Schedules probes for a branch that was registered at `at`.
 
-        A branch that was registered long ago is due at once. Does nothing if the branch is in the
-        schedule already.
+        A branch that was registered long ago is due at once, and so is one that `is_late`: its
+        write is much older than `at`. Does nothing if the branch is in the schedule already.
         """
         if branch_id in self._scheduled:
             return
         first_probe_s = self.first_probe_s
         if self._factor > 1:  # also if the lags are 0, a feed gets the time to report the branch
             first_probe_s = max(first_probe_s, INTERVAL_MIN_S) * self._factor
-        scheduled = _Scheduled(at=at, due_at=at + first_probe_s)
+        scheduled = _Scheduled(at=at, due_at=at if is_late else at + first_probe_s)
         self._scheduled[branch_id] = scheduled
         self._place(branch_id, scheduled)
 

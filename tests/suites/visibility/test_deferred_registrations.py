@@ -148,9 +148,10 @@ def test_a_rule_that_relies_on_the_cluster_registers_at_once(story, monkeypatch,
 
 
 def test_register_all_registers_the_writes_of_a_page(story, monkeypatch):
-    async def serve(world, first):
-        cluster.use_clients(first.process.client, first.process.client)
-        assert [await write(world, world.visit(first.process))] == await registered(world)
+    async def serve(world, work):
+        # An instrumentor starts at the import of its driver, which may be within a request.
+        cluster.use_clients(work.process.client, work.process.client)
+        assert [await write(world, work)] == await registered(world)
 
     monkeypatch.setenv("RENDEZVOUS_REGISTER_ALL", "true")
     monkeypatch.setattr(cluster, "_closes", {})
