@@ -8,6 +8,7 @@ share the label `other`.
 from __future__ import annotations
 
 import time
+from bisect import bisect_left
 from typing import TYPE_CHECKING, TypeVar
 
 from prometheus_client import (
@@ -15,10 +16,10 @@ from prometheus_client import (
     Counter,
     Gauge,
     GCCollector,
-    Histogram,
     ProcessCollector,
     generate_latest,
 )
+from prometheus_client import Histogram as PlainHistogram
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.metrics_core import CounterMetricFamily
 from prometheus_client.registry import Collector
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from rendezvous_raft.node.node import NodeStatistics
     from rendezvous_raft.node.ports import ClusterStatus
 
-MetricT = TypeVar("MetricT", Counter, Histogram)
+MetricT = TypeVar("MetricT", Counter, "Histogram")
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 OTHER = "other"
@@ -43,6 +44,15 @@ _CALL = (*_FAST, 5.0, 10.0, 30.0, 60.0, 300.0)
 _ENTRY = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 _PROPOSAL_OUTCOMES = ("applied", "unknown", "proposal_timeout", "leader_changed", "disconnected")
 """Success, and the errors after which nobody knows whether the write happened."""
+
+
+class Histogram(PlainHistogram):
+    """A histogram that takes the equal observations of a whole batch at once."""
+
+    def record(self, amount: float, count: int = 1) -> None:
+        """Does what `count` calls of `observe` do, in less time than one of them takes."""
+        self._sum.inc(amount * count)
+        self._buckets[bisect_left(self._upper_bounds, amount)].inc(count)
 
 
 class LabelCap:
@@ -185,16 +195,16 @@ class EngineMetrics:
 
     def ticked(self, seconds: float) -> None:
         """The engine took a turn."""
-        self._tick.observe(seconds)
+        self._tick.record(seconds)
 
     def applied(self, count: int, seconds: float) -> None:
         """A batch of commands was applied."""
         self._applied.inc(count)
-        self._apply.observe(seconds)
+        self._apply.record(seconds)
 
     def synced(self, seconds: float) -> None:
         """The log was synced to disk."""
-        self._sync.observe(seconds)
+        self._sync.record(seconds)
 
     def read_barrier_done(self, seconds: float) -> None:
         """A linearizable read was confirmed."""
@@ -202,7 +212,7 @@ class EngineMetrics:
 
     def entry_made(self, commands: int) -> None:
         """This node proposed an entry with this number of commands."""
-        self._entry_commands.observe(commands)
+        self._entry_commands.record(commands)
 
     def asked_leader(self, kind: str) -> None:
         """This node sent the leader a message of this kind."""
@@ -235,8 +245,12 @@ class NodeMetrics:
                 "wait_duration_seconds", "Duration of waits by outcome.", ["outcome"], buckets=_CALL
             )
         )
-        self._prevented = registry.counter(
-            "inconsistencies_prevented", "Waits that were blocked and then released.", ["region"]
+        self._prevented = ByLabel(
+            registry.counter(
+                "inconsistencies_prevented",
+                "Waits that were blocked and then released.",
+                ["region"],
+            )
         )
         self._registered = ByLabel(
             registry.counter(
@@ -277,16 +291,16 @@ class NodeMetrics:
             self._expired.labels(state)
         self._resyncs.labels("overflow")
 
-    def proposal_done(self, outcome: str, seconds: float) -> None:
-        """A proposal ended."""
-        self._proposals[outcome].inc()
-        self._proposal_seconds.observe(seconds)
+    def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
+        """Proposed commands ended."""
+        self._proposals[outcome].inc(count)
+        self._proposal_seconds.record(seconds, count)
 
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
         """A wait ended."""
-        self._wait_seconds[outcome].observe(seconds)
+        self._wait_seconds[outcome].record(seconds)
         if prevented:
-            self._prevented.labels(self._regions.label(region)).inc()
+            self._prevented[self._regions.label(region)].inc()
 
     def branch_registered(self, service: str, count: int) -> None:
         """Branches were registered."""
@@ -506,12 +520,12 @@ class CallCounters:
         for counter in self._started:
             counter.inc()
 
-    def handled(self, code: str) -> None:
-        """A call ended with this gRPC status."""
+    def handled(self, code: str, count: int = 1) -> None:
+        """Calls ended with this gRPC status."""
         counter = self._handled.get(code)
         if counter is None:
             counter = self._handled[code] = self._parent.handled.labels(*self._labels, code)
-        counter.inc()
+        counter.inc(count)
 
 
 class ServerMetrics:

@@ -118,6 +118,21 @@ def test_events_of_the_use_cases_are_counted(registry: MetricsRegistry) -> None:
     assert seen.value("digest_value") == 2**48 - 1
 
 
+@pytest.mark.parametrize("seconds", [0.0, 0.001, 0.0011, 2.5, 1e9])
+def test_recording_a_batch_is_observing_each_of_it(registry: MetricsRegistry, seconds) -> None:
+    """`record` uses private attributes of the library."""
+    at_once, singly = (registry.histogram(name, "Text.", ["a"]) for name in ("at_once", "singly"))
+    at_once.labels("x").record(seconds, 2)
+    for _ in range(2):
+        singly.labels("x").observe(seconds)
+
+    def samples(histogram):
+        (family,) = histogram.collect()
+        return [(one.labels, one.value) for one in family.samples if "_created" not in one.name]
+
+    assert samples(at_once) == samples(singly)
+
+
 def test_rare_events_start_at_zero_so_that_alerts_see_the_first_one(
     registry: MetricsRegistry,
 ) -> None:
