@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import secrets
 import time
@@ -254,7 +253,7 @@ class Log:
         finally:
             del self._pending[number]
 
-    def _submit(self, number: int, parts: int, action: Action) -> asyncio.Future[Result]:
+    async def _submit(self, number: int, parts: int, action: Action) -> Result:
         floor = next(iter(self._pending))
         command = Command(self.replica, self._run, number, floor, parts, action)
-        return self.engine.submit(command, deadline_s=time.monotonic() + TIMEOUT_S)
+        return await self.engine.propose(command, deadline_s=time.monotonic() + TIMEOUT_S)

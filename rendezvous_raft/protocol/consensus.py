@@ -130,6 +130,27 @@ class SnapshotPart:
     """The next bytes of the file."""
 
 
+class Submitted(Protocol[_ResultT]):
+    """Commands that travel in one log entry and share a deadline."""
+
+    @property
+    def count(self) -> int:
+        """How many commands the engine has taken. At least one."""
+        ...
+
+    @property
+    def answer(self) -> asyncio.Future[list[_ResultT | None]]:
+        """The result of each command, or the error of all. A command that was left out has None.
+
+        A caller that gives up all commands cancels the future, or ends it with an error.
+        """
+        ...
+
+    def withdraw(self, place: int) -> None:
+        """Gives up one command. The engine leaves it out, unless it has been sent already."""
+        ...
+
+
 class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
     """The engine: replicates commands, and applies committed ones to the local state in order.
 
@@ -202,12 +223,12 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
         ...
 
     def submit(
-        self, command: _CommandT_contra, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[_ResultT]:
-        """Proposes a command like `propose`, but returns a future instead of blocking.
+        self, commands: Sequence[_CommandT_contra], *, deadline_s: float, may_delay: bool = False
+    ) -> Submitted[_ResultT]:
+        """Proposes the first commands together: as many as an entry and the limits allow.
 
-        The errors of `propose` come at once, or from the future. A caller that gives up cancels the
-        future, or ends it with an error.
+        Does not block. The errors of `propose` come from the answer, or at once. An error that
+        comes at once concerns only the first command, and nothing was proposed.
         """
         ...
 
