@@ -34,11 +34,12 @@ from rendezvous_raft.node.ports import (
     SnapshotInfo,
     SnapshotPart,
 )
+from rendezvous_raft.protocol.consensus import Submitted
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION, decode_entry, encode_command
 from rendezvous_raft.replication.entries import encode_entry
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
 from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.parked_reports import ParkedReports
@@ -330,7 +331,7 @@ class LogReplicator:
     def _submit(self, batch: Batch) -> bool:
         if not self._is_running or self._halted is not None:
             return False
-        commands = [proposal.encoded for proposal in batch.proposals]
+        commands = batch.commands()
         return self.log.send(self, encode_entry(self._origin, batch.sequence, commands))
 
     def _why_nothing_is_sent(self) -> errors.RendezvousError:
@@ -394,15 +395,17 @@ class LogReplicator:
         self, command: Command, *, deadline_s: float, may_delay: bool = False
     ) -> Applied:
         """See `Replicator.propose`."""
-        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay)
+        return await only_result(
+            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
+        )
 
     def submit(
-        self, command: Command, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[Applied]:
+        self, commands: Sequence[Command], *, deadline_s: float, may_delay: bool = False
+    ) -> Submitted[Applied]:
         """See `Replicator.submit`."""
         if self._halted is not None:
             raise errors.NotReady(f"the node has halted: {self._halted}")
-        return self._commits.submit(encode_command(command), deadline_s, may_delay=may_delay)
+        return self._commits.submit(map(encode_command, commands), deadline_s, may_delay=may_delay)
 
     async def read_barrier(self, *, deadline_s: float) -> None:
         """See `Replicator.read_barrier`."""

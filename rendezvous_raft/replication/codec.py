@@ -65,6 +65,9 @@ _PULSE_MS_MAX = LIMIT_RANGES["pulse_elapsed_ms_max"][1]
 _KIND_ORDER = (BranchKind.REGIONAL, BranchKind.GLOBAL, BranchKind.REGIONLESS)
 """The position of a kind is its code."""
 _KINDS = dict(enumerate(_KIND_ORDER))
+_last_regions: dict[int, tuple[str, ...]] = {}
+"""The set of regions that was decoded last, by its size."""
+_LAST_REGIONS_MAX = 64
 
 
 class _Packer(threading.local):
@@ -156,6 +159,20 @@ def _texts(values: object) -> tuple[Any, ...]:
     return values
 
 
+def _regions(names: Any) -> tuple[Any, ...]:
+    """Checks a set of regions once. Equal sets become one object, which is quick to look up.
+
+    Hashing a hundred new strings takes twice as long as unpacking them. So the set is first
+    compared with the last one of its size.
+    """
+    regions = _last_regions.get(len(names))
+    if regions is None or regions != names:
+        if len(_last_regions) >= _LAST_REGIONS_MAX:
+            _last_regions.clear()
+        regions = _last_regions[len(names)] = _texts(names)
+    return regions
+
+
 def _encode_scope(scope: Scope) -> list[object]:
     return [
         scope.services,
@@ -208,7 +225,7 @@ def _decode_branch(fields: tuple[Any, ...]) -> NewBranch:
         service,
         tag,
         _KINDS[kind],
-        _texts(regions),
+        _regions(regions),
         zone,
         parent,
         monitored,
@@ -218,7 +235,9 @@ def _decode_branch(fields: tuple[Any, ...]) -> NewBranch:
 
 def _decode_close(fields: tuple[Any, ...]) -> Close:
     branch_id, region, all_regions = fields
-    return Close(_text(branch_id), _text(region), _flag(all_regions))
+    if str is type(branch_id) is type(region) and type(all_regions) is bool:
+        return Close(branch_id, region, all_regions)
+    return Close(_text(branch_id), _text(region), _flag(all_regions))  # raises
 
 
 def _decode_activate(command_id: Any, version: object) -> ActivateVersion:

@@ -1,5 +1,8 @@
 """Group commit: proposals that arrive together travel as one log entry.
 
+A proposal is one or more commands with one deadline and one answer. It is never split, so it is at
+most as large as an entry.
+
 When a batch leaves. Proposals are batched at the end of a loop iteration. The batch leaves at once
 if fewer than `entries_unpaced_max` entries are in flight and most of the clients that got the
 previous answers have sent their next command. Otherwise it waits for a short pause, because many
@@ -22,12 +25,13 @@ sent again. Commands carry ids, so a command takes effect once even if it is in 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from itertools import islice
+from typing import Any, TypeVar, cast
 
 from rendezvous_raft import errors
-from rendezvous_raft.protocol.consensus import HURRY_S, Clock
+from rendezvous_raft.protocol.consensus import HURRY_S, Clock, Submitted
 from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, NodeLimits
 
 ENTRY_PACE_S = 0.002
@@ -40,13 +44,22 @@ TIMER_PRECISION_S = 0.001
 """Timers of uvloop may run this much too early."""
 
 
+ResultT = TypeVar("ResultT")
+
+
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """An encoded command, the deadline of its client, and the client's future."""
+    """Encoded commands, the deadline of their clients, and their answer. Implements `Submitted`."""
 
-    encoded: bytes
+    encoded: list[bytes]
+    """A command that was left out is empty."""
+    count: int
+    size_bytes: int
+    """Both without the commands that were left out."""
     deadline_s: float
-    answer: asyncio.Future[Any]
+    answer: asyncio.Future[list[Any]]
+    withdrawn: list[int] = field(default_factory=list)
+    """The places of the commands to leave out while the proposal is in the queue."""
     sendings: int = 0
     """How many of its sendings may be in a log."""
 
@@ -55,6 +68,10 @@ class Proposal:
         """Whether it may be in a log."""
         return self.sendings > 0
 
+    def withdraw(self, place: int) -> None:
+        """See `Submitted.withdraw`."""
+        self.withdrawn.append(place)
+
 
 @dataclass(slots=True, eq=False)
 class Batch:
@@ -62,6 +79,12 @@ class Batch:
 
     sequence: int
     proposals: list[Proposal] = field(default_factory=list)
+    count: int = 0
+    """Their commands."""
+
+    def commands(self) -> list[bytes]:
+        """Returns the encoded commands in their order."""
+        return [command for proposal in self.proposals for command in proposal.encoded if command]
 
     def mark_sent(self) -> None:
         """Notes that the engine took the batch, which may be in a log from now on."""
@@ -104,21 +127,23 @@ class GroupCommit:
         self._clock = clock
         self._why_waiting = why_waiting
         self._waiting: list[Proposal] = []
+        self._queued = 0
+        """The commands of these proposals."""
         self._in_flight: dict[int, Batch] = {}
         self._again: dict[int, None] = {}
         """Sequence numbers of the batches in flight that must be sent again."""
         self._count = 0
         self._bytes = 0
-        """Of the proposals in the queue and in flight."""
+        """Of the commands in the queue and in flight."""
         self._sequence = 0
         self._scheduled = False
         self._last_sent_s = float("-inf")
         self._last_size = 1
-        """Proposals in the newest batch."""
+        """Commands in the newest batch."""
         self._was_full = False
         """Whether the newest batch was full, so that proposals stayed in the queue."""
         self._seen = 0
-        """How many proposals were in the queue when `_may_send` was last called."""
+        """How many commands were in the queue when `_may_send` was last called."""
         self._is_awaited = False
         """Whether somebody waits for a proposal in the queue."""
         self._hurried_until_s = float("-inf")
@@ -127,7 +152,7 @@ class GroupCommit:
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
-        """Returns the number of proposals in the queue and in flight."""
+        """Returns the number of commands in the queue and in flight."""
         return self._count
 
     @property
@@ -141,47 +166,77 @@ class GroupCommit:
         self._hurried_until_s = self._clock.monotonic_s() + HURRY_S
         self.wake()
 
-    async def propose(self, encoded: bytes, deadline_s: float, *, may_delay: bool = False) -> Any:
-        """Blocks until this node has applied the command; errors as in `Replicator.propose`."""
-        return await self.submit(encoded, deadline_s, may_delay=may_delay)
-
     def submit(
-        self, encoded: bytes, deadline_s: float, *, may_delay: bool = False
-    ) -> asyncio.Future[Any]:
-        """Queues a command. See `Replicator.submit`."""
-        if len(encoded) > COMMAND_BYTES_MAX:
-            raise errors.LimitExceeded(
-                f"the command has {len(encoded)} bytes, the limit is {COMMAND_BYTES_MAX};"
-                " nothing was changed",
-                details={"limit": "command_bytes_max", "value": str(len(encoded))},
-            )
-        if self._count >= self._limits.proposals_in_flight_max:
-            raise _overloaded("proposals_in_flight_max")
-        room = self._limits.proposal_bytes_in_flight_max - len(encoded)
-        if self._bytes > room and self._bytes_awaited() > room:
-            raise _overloaded("proposal_bytes_in_flight_max")
-        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._waiting.append(Proposal(encoded, deadline_s, answer))
-        self._count += 1
-        self._bytes += len(encoded)
+        self, commands: Iterable[bytes], deadline_s: float, *, may_delay: bool = False
+    ) -> Proposal:
+        """Queues the first commands as one proposal. See `Replicator.submit`."""
+        limits, remaining = self._limits, iter(commands)
+        encoded = [next(remaining)]
+        size = len(encoded[0])
+        bytes_max = min(self._room_for(size), limits.entry_bytes_max, COMMAND_BYTES_MAX)
+        count_max = min(limits.proposals_in_flight_max - self._count, limits.entry_commands_max)
+        for command in islice(remaining, count_max - 1):
+            if size + len(command) > bytes_max:
+                break
+            size += len(command)
+            encoded.append(command)
+        answer: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        proposal = Proposal(encoded, len(encoded), size, deadline_s, answer)
+        self._waiting.append(proposal)
+        self._queued += proposal.count
+        self._count += proposal.count
+        self._bytes += size
         if not may_delay or deadline_s < self._last_sent_s + 2 * self.delay_s:
             self._is_awaited = True
         if not self._scheduled and (self._delay is None or not self._may_delay()):
             self.wake()
         self._watch_deadlines()
-        return answer
+        return proposal
 
-    def _bytes_awaited(self) -> int:
-        """Returns the bytes of the commands whose callers still wait."""
-        return sum(len(p.encoded) for p in self._proposals() if not p.answer.done())
+    def _room_for(self, size: int) -> int:
+        """Returns how many bytes may be queued. Raises if a command of this size may not."""
+        if size > COMMAND_BYTES_MAX:
+            raise errors.LimitExceeded(
+                f"the command has {size} bytes, the limit is {COMMAND_BYTES_MAX};"
+                " nothing was changed",
+                details={"limit": "command_bytes_max", "value": str(size)},
+            )
+        if self._count >= self._limits.proposals_in_flight_max:
+            raise _overloaded("proposals_in_flight_max")
+        bytes_max = self._limits.proposal_bytes_in_flight_max
+        room = bytes_max - self._bytes
+        if room < size:  # the commands whose callers have given up do not count
+            room = bytes_max - sum(p.size_bytes for p in self._proposals() if not p.answer.done())
+        if room < size:
+            raise _overloaded("proposal_bytes_in_flight_max")
+        return room
 
     def _proposals(self) -> list[Proposal]:
         return [*self._waiting, *(p for b in self._in_flight.values() for p in b.proposals)]
 
     def _release(self, proposals: Sequence[Proposal]) -> None:
         """Makes room for others, when proposals are neither in the queue nor in flight any more."""
-        self._count -= len(proposals)
-        self._bytes -= sum([len(proposal.encoded) for proposal in proposals])
+        for proposal in proposals:
+            self._count -= proposal.count
+            self._bytes -= proposal.size_bytes
+
+    def _is_wanted(self, proposal: Proposal) -> bool:
+        """Takes from a queued proposal what its callers have given up. Returns whether any remains.
+
+        So a command that was cancelled before it was sent has no effect (G7).
+        """
+        for place in range(len(proposal.encoded)) if proposal.answer.done() else proposal.withdrawn:
+            if size := len(proposal.encoded[place]):
+                proposal.encoded[place] = b""
+                proposal.count -= 1
+                proposal.size_bytes -= size
+                self._queued -= 1
+                self._count -= 1
+                self._bytes -= size
+        proposal.withdrawn.clear()
+        if not proposal.count and not proposal.answer.done():
+            proposal.answer.cancel()
+        return proposal.count > 0
 
     def wake(self) -> None:
         """Sends waiting proposals at the end of this loop iteration."""
@@ -200,7 +255,7 @@ class GroupCommit:
                 self._put_back(batch)
                 return
             self._in_flight[batch.sequence] = batch
-            self._last_size = len(batch.proposals)
+            self._last_size = batch.count
             self._last_sent_s = self._clock.monotonic_s()
             batch.mark_sent()
 
@@ -213,7 +268,7 @@ class GroupCommit:
                     self._delay = asyncio.get_running_loop().call_later(left_s, self._delay_ended)
                 return False
         in_flight = len(self._in_flight)
-        arrived, self._seen = len(self._waiting) - self._seen, len(self._waiting)
+        arrived, self._seen = self._queued - self._seen, self._queued
         per_command_s = ENTRY_PACE_PER_COMMAND_S
         if in_flight >= self._limits.entries_in_flight_max:
             return False
@@ -231,7 +286,7 @@ class GroupCommit:
         return False
 
     def _may_delay(self) -> bool:
-        is_full = self._was_full or len(self._waiting) >= self._limits.entry_commands_max
+        is_full = self._was_full or self._queued >= self._limits.entry_commands_max
         return not (self._is_awaited or is_full) and self.delay_s > 0
 
     def _delay_ended(self) -> None:
@@ -248,25 +303,25 @@ class GroupCommit:
         batch = Batch(self._sequence)
         size = taken = 0
         for proposal in self._waiting:
-            if batch.proposals and (
-                len(batch.proposals) >= self._limits.entry_commands_max
-                or size + len(proposal.encoded) > self._limits.entry_bytes_max
-            ):
-                break
-            taken += 1
-            # A proposal that was cancelled before it was sent has no effect (G7).
-            if proposal.answer.done():
-                self._release((proposal,))
-            else:
-                size += len(proposal.encoded)
+            if self._is_wanted(proposal):
+                if batch.proposals and (
+                    batch.count + proposal.count > self._limits.entry_commands_max
+                    or size + proposal.size_bytes > self._limits.entry_bytes_max
+                ):
+                    break
+                size += proposal.size_bytes
+                batch.count += proposal.count
                 batch.proposals.append(proposal)
+            taken += 1
         del self._waiting[:taken]
-        self._seen, self._was_full = len(self._waiting), bool(self._waiting)
+        self._queued -= batch.count
+        self._seen, self._was_full = self._queued, bool(self._waiting)
         self._is_awaited &= self._was_full
         return batch
 
     def _put_back(self, batch: Batch) -> None:
         self._waiting[:0] = batch.proposals
+        self._queued += batch.count
         self._is_awaited = True
 
     def applied(self, sequence: int, answers: Sequence[Any]) -> None:
@@ -275,9 +330,13 @@ class GroupCommit:
         if batch is None:
             return
         self._release(batch.proposals)
-        for proposal, answer in zip(batch.proposals, answers, strict=True):
+        if len(answers) != batch.count:
+            raise ValueError(f"{len(answers)} results for {batch.count} commands")
+        results = iter(answers)
+        for proposal in batch.proposals:
+            own = [next(results) if command else None for command in proposal.encoded]
             if not proposal.answer.done():
-                proposal.answer.set_result(answer)
+                proposal.answer.set_result(own)
         self.wake()
 
     def returned(self, sequence: int) -> None:
@@ -312,6 +371,7 @@ class GroupCommit:
         """Fails all proposals: with `unknown` if they may be in a log, else with `error`."""
         proposals = self._proposals()
         self._waiting.clear()
+        self._queued = 0
         self._in_flight.clear()
         self._again.clear()
         self._release(proposals)
@@ -334,8 +394,7 @@ class GroupCommit:
         for proposal in self._waiting:
             if now_s >= proposal.deadline_s:
                 self._expire(proposal)
-        self._release([p for p in self._waiting if p.answer.done()])
-        self._waiting = [p for p in self._waiting if not p.answer.done()]
+        self._waiting = [p for p in self._waiting if self._is_wanted(p)]
         for batch in self._in_flight.values():
             for proposal in batch.proposals:
                 if now_s >= proposal.deadline_s:
@@ -361,6 +420,12 @@ class GroupCommit:
             )
         else:
             proposal.answer.set_exception(self._why_waiting())
+
+
+async def only_result(submitted: Submitted[ResultT]) -> ResultT:
+    """Blocks until a single command has been applied on this node, and returns its result."""
+    (result,) = await submitted.answer
+    return cast("ResultT", result)
 
 
 def _overloaded(limit: str) -> errors.Overloaded:

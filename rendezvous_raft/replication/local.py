@@ -18,12 +18,13 @@ from rendezvous_raft.protocol.consensus import (
     MemberStatus,
     SnapshotInfo,
     SnapshotPart,
+    Submitted,
 )
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig, Membership, MembershipChange
 from rendezvous_raft.replication.backup import back_up
 from rendezvous_raft.replication.entries import encode_entry
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
 from rendezvous_raft.replication.machines import (
     CodecError,
     CommandT,
@@ -104,16 +105,18 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
         self, command: CommandT, *, deadline_s: float, may_delay: bool = False
     ) -> ResultT:
         """See `Replicator.propose`."""
-        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay)
+        return await only_result(
+            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
+        )
 
     def submit(
-        self, command: CommandT, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[ResultT]:
+        self, commands: Sequence[CommandT], *, deadline_s: float, may_delay: bool = False
+    ) -> Submitted[ResultT]:
         """See `Replicator.submit`."""
         if self._halted:
             raise errors.NotReady(f"the node has halted: {self._halted}")
         return self._commits.submit(
-            self._kind.encode_command(command), deadline_s, may_delay=may_delay
+            map(self._kind.encode_command, commands), deadline_s, may_delay=may_delay
         )
 
     async def read_barrier(self, *, deadline_s: float) -> None:
@@ -214,7 +217,7 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
     def _submit(self, batch: Batch) -> bool:
         if not self._open or self._halted:
             return False
-        commands = [proposal.encoded for proposal in batch.proposals]
+        commands = batch.commands()
         entry = encode_entry(self._origin, batch.sequence, commands)
         asyncio.get_running_loop().call_soon(self._apply, entry)
         return True

@@ -81,7 +81,8 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
                 revision=self.machine.revision,
             ) from None
         finally:
-            if waiter in self._revision_waiters:
+            # A waiter that was woken has left the list, and a search would take long.
+            if (future.cancelled() or not future.done()) and waiter in self._revision_waiters:
                 self._revision_waiters.remove(waiter)
 
     def _wake_waiters(self) -> None:

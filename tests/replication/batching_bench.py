@@ -12,7 +12,7 @@ from chaos.benches.virtual_time import now_s, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core.results import Applied, Nothing
 from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
 from rendezvous_raft.types import Revision
 
 Proposing = asyncio.Task[Applied]
@@ -42,13 +42,17 @@ class Bench:
                 return False
             self.room -= 1
         if self.taking:
-            self.taken.append([proposal.encoded for proposal in batch.proposals])
+            self.taken.append(batch.commands())
             self.batches.append(batch)
         return self.taking
 
     def propose(self, encoded: bytes = b"x", seconds: float = 10.0, **options) -> Proposing:
-        call = self.commits.propose(encoded, now_s() + seconds, **options)
-        return asyncio.get_running_loop().create_task(call)
+        deadline_s = now_s() + seconds
+
+        async def call():
+            return await only_result(self.commits.submit([encoded], deadline_s, **options))
+
+        return asyncio.get_running_loop().create_task(call())
 
     async def on_its_way(self, encoded: bytes = b"x", seconds: float = 10.0) -> Proposing:
         call = self.propose(encoded, seconds)
@@ -57,7 +61,7 @@ class Bench:
 
     def apply(self, batch: Batch) -> None:
         answers = []
-        for _ in batch.proposals:
+        for _ in batch.commands():
             self._revision += 1
             answers.append(Applied(Revision(self._revision), Nothing()))
         self.commits.applied(batch.sequence, answers)

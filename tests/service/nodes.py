@@ -20,7 +20,6 @@ from chaos.benches.agreed_log import AgreedLog, LogReplicator
 from chaos.benches.fake_clock import WALL_BEGIN_MS
 from chaos.simulation.loop import ProcessLoop
 from rendezvous_raft.core import commands as c
-from rendezvous_raft.core.results import Applied
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import IdSource, SilentObserver
 from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
@@ -171,14 +170,14 @@ class Member(LogReplicator):
         self.has_installed = True
         super().install()
 
-    def submit(self, command: c.Command, **options) -> asyncio.Future[Applied]:
-        call = CALL.get()
+    def submit(self, commands, **options):
+        (command,), call = commands, CALL.get()
         self.proposed(self.name, command, call)
-        answer = super().submit(command, **options)
+        submitted = super().submit(commands, **options)
         if call is not None:
             call.in_flight.append(command)
-            answer.add_done_callback(lambda _: call.in_flight.remove(command))
-        return answer
+            submitted.answer.add_done_callback(lambda _: call.in_flight.remove(command))
+        return submitted
 
 
 @dataclass(eq=False)

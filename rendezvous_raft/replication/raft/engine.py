@@ -26,6 +26,7 @@ from rendezvous_raft.protocol.consensus import (
     ClusterStatus,
     SnapshotInfo,
     SnapshotPart,
+    Submitted,
 )
 from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
 from rendezvous_raft.protocol.membership import (
@@ -35,7 +36,7 @@ from rendezvous_raft.protocol.membership import (
     RemoveMember,
 )
 from rendezvous_raft.replication.entries import encode_entry, read_entry
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
 from rendezvous_raft.replication.machines import (
     CodecError,
     CommandT,
@@ -435,11 +436,13 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         self, command: CommandT, *, deadline_s: float, may_delay: bool = False
     ) -> ResultT:
         """See `Replicator.propose`."""
-        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay)
+        return await only_result(
+            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
+        )
 
     def submit(
-        self, command: CommandT, *, deadline_s: float, may_delay: bool = False
-    ) -> asyncio.Future[ResultT]:
+        self, commands: Sequence[CommandT], *, deadline_s: float, may_delay: bool = False
+    ) -> Submitted[ResultT]:
         """See `Replicator.submit`."""
         if self._condition.halted is not None:
             raise errors.NotReady(f"the node has halted: {self._condition.halted}")
@@ -448,7 +451,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             raise self._why_proposals_wait()
         may_delay = may_delay and self._kind.may_delay(self.state)
         return self._commits.submit(
-            self._kind.encode_command(command), deadline_s, may_delay=may_delay
+            map(self._kind.encode_command, commands), deadline_s, may_delay=may_delay
         )
 
     @property
@@ -608,7 +611,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             return False  # this node could not apply the entry, so its clients would get no answer
         taken = True  # after an unexpected error, the batch may be in a log
         with halt_on_error(self.halt):
-            entry = encode_entry(self._origin, batch.sequence, [p.encoded for p in batch.proposals])
+            entry = encode_entry(self._origin, batch.sequence, batch.commands())
             if self._raft.is_leader:
                 taken = self._append(entry)
             else:
@@ -616,7 +619,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
                 if taken:
                     self._observer.asked_leader("proposals")
             if taken:
-                self._observer.entry_made(len(batch.proposals))
+                self._observer.entry_made(batch.count)
         return taken
 
     def _append(self, entry: bytes) -> bool:
