@@ -22,6 +22,7 @@ MESSAGES_PER_TURN_MAX = 32
 """Messages with a single event that all subscriptions together send in one turn of the loop."""
 MESSAGE_PAUSE_FACTOR = 3
 """The pause after such a turn, in multiples of its duration. gRPC completes the messages in it."""
+_SESSION = Consistency.SESSION  # reading a member from its enum is slow in Python 3.11
 
 
 class _Places:
@@ -76,8 +77,10 @@ class Admission:
         self._limits = limits
         self._observer = observer
         self.draining = False
-        self._writes: dict[asyncio.Future[Any], None] = {}
-        """The answers to the proposals in progress."""
+        self._writes: dict[asyncio.Future[Any], int] = {}
+        """The answers to the proposals in progress, each with the number of its commands."""
+        self.proposals = 0
+        """The sum of these numbers."""
         self._waits = _Places()
         self._stalled: str | None = None
         """Why this replica no longer receives changes, or None while it does."""
@@ -89,11 +92,6 @@ class Admission:
         self._measured_at = -1
         self._state_bytes = 0
         """The size of the state at that revision."""
-
-    @property
-    def proposals(self) -> int:
-        """The proposals in progress."""
-        return len(self._writes)
 
     @property
     def waits(self) -> int:
@@ -165,19 +163,31 @@ class Admission:
 
         loop.call_soon(pause)
 
-    def admit_proposal(self) -> None:
-        """Raises `Draining`, `NotReady` or `Overloaded` if the node takes no further write."""
-        self.refuse_new_calls()
-        if len(self._writes) >= self._limits.proposals_in_flight_max:
-            raise self._overloaded("proposals_in_flight_max")
+    def admit_proposal(self) -> int:
+        """Returns how many more commands the node takes.
 
-    def proposal_begun(self, answer: asyncio.Future[Any]) -> None:
-        """Counts a proposal. If the replica stalls, its answer is `OutcomeUnknown`."""
-        self._writes[answer] = None
+        Raises:
+            Draining, NotReady, Overloaded: it takes none.
+        """
+        self.refuse_new_calls()
+        room = self._limits.proposals_in_flight_max - self.proposals
+        if room <= 0:
+            raise self._overloaded("proposals_in_flight_max")
+        return room
+
+    def proposal_begun(self, answer: asyncio.Future[Any], count: int) -> None:
+        """Counts the commands of a proposal. If the replica stalls, it gets `OutcomeUnknown`."""
+        self._writes[answer] = count
+        self.proposals += count
+
+    def command_withdrawn(self, answer: asyncio.Future[Any]) -> None:
+        """Stops counting one command of a proposal."""
+        self._writes[answer] -= 1
+        self.proposals -= 1
 
     def proposal_ended(self, answer: asyncio.Future[Any]) -> None:
         """Undoes `proposal_begun`."""
-        del self._writes[answer]
+        self.proposals -= self._writes.pop(answer)
 
     def refuse_growth(self, replicator: Replicator) -> None:
         """Raises `Overloaded` if the state has no room for registrations.
@@ -203,6 +213,14 @@ class Admission:
             raise self._overloaded("waiters_max")
         return self._waits
 
+    def wait_begun(self) -> None:
+        """Counts a wait until `wait_ended`. Raises like `wait`."""
+        self.wait().taken += 1
+
+    def wait_ended(self) -> None:
+        """Undoes `wait_begun`."""
+        self._waits.taken -= 1
+
     def _overloaded(self, limit: str) -> errors.Overloaded:
         self._observer.limit_exceeded(limit)
         return errors.Overloaded(
@@ -222,6 +240,14 @@ def _interrupt_write(answer: asyncio.Future[Any], reason: str) -> None:
         )
 
 
+def is_fresh(replicator: Replicator, freshness: Freshness) -> bool:
+    """Returns whether `become_fresh` would not have to wait. The caller makes its other checks."""
+    consistency = freshness.consistency
+    if consistency is _SESSION:
+        return freshness.min_revision <= replicator.state.state.revision
+    return consistency is Consistency.LOCAL
+
+
 async def become_fresh(
     replicator: Replicator,
     admission: Admission,
@@ -231,7 +257,8 @@ async def become_fresh(
 ) -> None:
     """Blocks until the local replica is as fresh as a read asks for (semantics G3, G4).
 
-    Every read begins here, so that none is answered from a replica that has stalled.
+    Every read begins here, or makes the same checks, so that none is answered from a replica that
+    has stalled.
 
     Raises:
         WrongShard: this shard does not own the request, or has stopped to in the meantime.

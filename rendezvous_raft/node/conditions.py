@@ -7,8 +7,9 @@ that blocks it. So most changes concern few conditions, and most evaluations loo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
+from typing import cast
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import evidence, queries
@@ -17,7 +18,7 @@ from rendezvous_raft.core.model import Branch, HiddenBranches, Request, State
 from rendezvous_raft.node import absence
 from rendezvous_raft.node.calls import CloseGuard, OpenBranch, WaitAnswer, WaitQuery
 from rendezvous_raft.node.leases import Lease
-from rendezvous_raft.node.ports import Replicator
+from rendezvous_raft.node.ports import Clock, Replicator
 from rendezvous_raft.protocol.limits import OPEN_BRANCHES_SHOWN_MAX
 from rendezvous_raft.types import (
     BranchId,
@@ -186,11 +187,12 @@ class Condition:
             state, self.request_id, self._caller, self.required_branches
         )
         self.missing = [] if doubt else self._find_missing(state)
-        if any(
+        if self.missing and any(
             absence.predates_cluster(state, self.request_id, one, wall_ms) for one in self.missing
         ):
             doubt = evidence.Doubt.BEFORE_CLUSTER
-        if request is not None and queries.gives_way(self.scope):
+        gives_way = queries.gives_way(self.scope)
+        if request is not None and gives_way:
             self._count_arrivals(state, request)
         if doubt:
             self.error = absence.doubt_error(self.request_id, doubt)
@@ -207,7 +209,7 @@ class Condition:
                 or bool(self.unregistered)
                 or request.is_revived
             )
-            if queries.gives_way(self.scope):
+            if gives_way:
                 hidden = queries.open_in_scope(state, request, self.scope, mutual_waits=False)
                 self._gave_way = not all(map(self._is_released, hidden))
             self.is_over = True
@@ -356,22 +358,105 @@ class Condition:
 
 
 class Waiter:
-    """One `WaitRequest` call that is parked."""
+    """One `WaitRequest` call that was not over at once. `ParkedWaits` moves it on.
+
+    Its caller sets `on_end`, or awaits `answer`, before the event loop does anything else.
+    """
 
     condition: Condition
     """What it waits for now."""
+    on_end: Callable[[WaitAnswer | Exception], None]
+    """Is called once, in a later callback of the event loop, unless the wait is cancelled."""
 
-    def __init__(self, query: WaitQuery) -> None:
+    is_in_progress = True
+    is_parked = False
+    """Whether it counts among the parked waits."""
+    has_condition = False
+    """Whether it is one of the waiters of `condition`."""
+    since_s = 0.0
+    """When it parked, in monotonic seconds. 0 if it was over at once."""
+    alarm_ms: int | None = None
+    """See `Alarms`."""
+    catching_up: asyncio.Task[None] | None = None
+    """Makes the replica as fresh as the wait asks."""
+    error: errors.RendezvousError | None = None
+    """Why the node has ended the wait."""
+    was_blocked = False
+    """Whether a branch was open, or required and missing, or what it awaited was registered.
+    Otherwise the wait has not prevented an inconsistency (R2)."""
+    saw_arrival = False
+    """See `Condition.arrivals`."""
+    times_blocked = arrivals = 0
+    """Those of the condition when the wait joined it."""
+
+    def __init__(
+        self, query: WaitQuery, started_s: float, deadline_s: float, leave: Callable[[Waiter], None]
+    ) -> None:
         self.query = query
-        self.since_s = 0.0
-        """When it parked, in monotonic seconds. 0 if it was over at once."""
-        self.woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Has a result once its condition is over, or the error that ended the wait."""
-        self.was_blocked = False
-        """Whether a branch was open, or required and missing, or what it awaited was registered.
-        Otherwise the wait has not prevented an inconsistency (R2)."""
-        self.saw_arrival = False
-        """See `Condition.arrivals`."""
+        self.started_s = started_s
+        self.deadline_s = deadline_s
+        self.end_s = min(started_s + query.timeout_s, deadline_s)
+        self._leave = leave
+
+    def cancel(self) -> None:
+        """Ends the wait without an answer, unless it has ended (G7)."""
+        if self.is_in_progress:
+            self._leave(self)
+
+    async def answer(self) -> WaitAnswer:
+        """Blocks until the wait has ended. Raises its error."""
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        outcomes: list[WaitAnswer | Exception] = []
+
+        def on_end(outcome: WaitAnswer | Exception) -> None:
+            outcomes.append(outcome)
+            if not ended.done():
+                ended.set_result(None)
+
+        self.on_end = on_end
+        try:
+            await ended
+        finally:
+            self.cancel()
+        if isinstance(outcomes[0], WaitAnswer):
+            return outcomes[0]
+        # The traceback of the error refers to this frame, so no variable may keep the error.
+        raise cast("Exception", outcomes.pop())
+
+
+class Alarms:
+    """The timers of parked waits. Waits that end in the same millisecond share one."""
+
+    def __init__(self, clock: Clock, ring: Callable[[Waiter], None]) -> None:
+        self._clock = clock
+        self._ring = ring
+        self._by_ms: dict[int, tuple[asyncio.TimerHandle, dict[Waiter, None]]] = {}
+
+    def set(self, waiter: Waiter, at_s: float) -> None:
+        """Calls `ring` with the waiter at this time. The waiter must have no alarm."""
+        at_ms = waiter.alarm_ms = round(at_s * 1000)
+        if at_ms not in self._by_ms:
+            left_s = max(0.0, at_s - self._clock.monotonic_s())
+            timer = asyncio.get_running_loop().call_later(left_s, self._rang, at_ms)
+            self._by_ms[at_ms] = timer, {}
+        self._by_ms[at_ms][1][waiter] = None
+
+    def clear(self, waiter: Waiter) -> None:
+        """Removes the alarm of a waiter, if it has one."""
+        if waiter.alarm_ms is not None:
+            timer, waiters = self._by_ms[waiter.alarm_ms]
+            del waiters[waiter]
+            if not waiters:
+                timer.cancel()
+                del self._by_ms[waiter.alarm_ms]
+            waiter.alarm_ms = None
+
+    def _rang(self, at_ms: int) -> None:
+        _, waiters = self._by_ms.pop(at_ms)
+        for waiter in waiters:
+            waiter.alarm_ms = None
+        for waiter in waiters:
+            self._ring(waiter)
 
 
 class Conditions:

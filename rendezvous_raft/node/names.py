@@ -91,7 +91,10 @@ class Names:
     def of_wait(self, request_id: RequestId, scope: Scope) -> tuple[UnannouncedName, ...]:
         """Returns the names because of which a wait may overlook a write (N2)."""
         state = self._replicator.state.state
-        return self._report(_of_wait(state, state.requests.get(request_id), scope))
+        request = state.requests.get(request_id)
+        if _is_plainly_right(state, request, scope):
+            return ()
+        return self._report(_of_wait(state, request, scope))
 
     def _report(self, names: Iterator[UnannouncedName]) -> tuple[UnannouncedName, ...]:
         found = tuple(islice(names, REPORTED_MAX))
@@ -118,6 +121,21 @@ def _of_branches(state: State, branches: Iterable[NewBranch | Branch]) -> Iterat
         for region in regions:
             if region not in announced:
                 yield UnannouncedName(service, region, nearest(region, announced))
+
+
+def _is_plainly_right(state: State, request: Request | None, scope: Scope) -> bool:
+    """Returns True for the usual wait: monitors watch its names, and its request has no others."""
+    region = scope.region
+    if region not in state.announced_regions:
+        return False
+    for service in scope.services:
+        if region not in state.announced.get(service, ()):
+            return False
+    if request is not None:
+        for branch in islice(request.open_branches.values(), BRANCHES_EXAMINED_MAX):
+            if _may_be_meant(state, branch, scope, 0):
+                return False
+    return True
 
 
 def _of_wait(state: State, request: Request | None, scope: Scope) -> Iterator[UnannouncedName]:

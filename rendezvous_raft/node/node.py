@@ -7,8 +7,7 @@ modules. `Node` tells them what each batch of applied commands changed.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import islice
 from typing import cast
 
@@ -70,7 +69,7 @@ from rendezvous_raft.node.calls import (
     WaitAnswer,
     WaitQuery,
 )
-from rendezvous_raft.node.conditions import EarlyReleases, Wakes
+from rendezvous_raft.node.conditions import EarlyReleases, Waiter, Wakes
 from rendezvous_raft.node.descriptions import Descriptions
 from rendezvous_raft.node.digests import Digests
 from rendezvous_raft.node.groups import GroupKeeper
@@ -276,26 +275,46 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         patience_end_s = min(self.clock.monotonic_s() + patience_s, deadline_s)
         while True:
             try:
-                result, revision = await self.begin_registration(registration, deadline_s).result()
+                command = self._command_for(registration, self.clock.wall_ms())
+                result, revision = await self._propose(
+                    command, deadline_s, may_delay=registration.may_delay
+                )
                 return cast("BranchesRegistered", result), revision
             except errors.BranchNotFound:
                 if not patience_s or not await self._parents_appear(registration, patience_end_s):
                     raise
 
-    def begin_registration(self, registration: BranchRegistration, deadline_s: float) -> Write:
-        """Begins one attempt of `register_branches`. Its result is `BranchesRegistered`."""
-        branches = registration.branches
+    def begin_registrations(
+        self, registrations: Sequence[BranchRegistration], deadline_s: float
+    ) -> Iterator[Write | errors.RendezvousError]:
+        """Proposes registrations together, without waiting for parents. Each ends on its own.
+
+        Yields what `Writes.begin_all` yields. The results are `BranchesRegistered`.
+        """
+        commands: list[Command] = []
+        now_ms, may_delay = self.clock.wall_ms(), all(one.may_delay for one in registrations)
+        for registration in registrations:
+            try:
+                commands.append(self._command_for(registration, now_ms))
+            except errors.RendezvousError as error:
+                yield from self._writes.begin_all(commands, deadline_s, may_delay=may_delay)
+                commands = []
+                yield error
+        yield from self._writes.begin_all(commands, deadline_s, may_delay=may_delay)
+
+    def _command_for(self, registration: BranchRegistration, now_ms: int) -> RegisterBranches:
+        """Returns the command of one attempt, unless this node refuses the registration."""
+        branches, caller = registration.branches, registration.caller
         _check_regions(branches)
         self.shards.refuse_foreign(registration.request_id)
         self._admission.refuse_growth(self.replicator)
-        command = RegisterBranches(
+        return RegisterBranches(
             self.ids.command_id(),
             registration.request_id,
             branches,
-            self.clock.wall_ms(),
-            self._storable(registration.caller),
+            now_ms,
+            caller and self._storable(caller),
         )
-        return self._writes.begin(command, deadline_s, may_delay=registration.may_delay)
 
     @property
     def stores_callers(self) -> bool:
@@ -519,8 +538,13 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             Overloaded: too many waits are in progress on this node.
             Draining, NotReady: this node shuts down or has halted. Wait on another one.
         """
+        begun = self.begin_wait(query, deadline_s)
+        return begun if isinstance(begun, WaitAnswer) else await begun.answer()
+
+    def begin_wait(self, query: WaitQuery, deadline_s: float) -> WaitAnswer | Waiter:
+        """Begins `wait` without a task. Returns the answer if the wait is over at once."""
         self.urgency.note_read(query.freshness)
-        return await self._waits.wait(query, deadline_s)
+        return self._waits.begin(query, deadline_s)
 
     def subscribe(self, key: SubscriptionKey) -> AsyncGenerator[list[SubscriptionEvent]]:
         """Yields the open branches and then every change, until the generator is closed (U1).
@@ -759,29 +783,39 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         """Tells subscribers, waits and streams what a batch of applied commands changed."""
         if self.replicator.state.state.sharding is not None:
             self._end_foreign_calls()
+        self._pass_on_events(batch)
+        if not self._has_past and self.replicator.state.state.past is not None:
+            self._has_past = True
+            self.names.keep()
+
+    def _pass_on_events(self, batch: Sequence[Applied]) -> None:
         changed_groups: dict[GroupKey, None] = {}
-        closed: list[tuple[Region, ...]] = []
-        opened: list[Service] = []
-        wakes = Wakes()
-        # Under load, most changes concern no wait and no stream of this node.
+        closed: dict[tuple[Region, ...], int] = {}
+        opened: dict[Service, int] = {}
+        wakes, subscriptions, awaited = Wakes(), self._subscriptions, self._awaited_branches
+        # Under load, most changes concern no call of this node, and then cost only their count.
         parked, watched = self._waits.parked_requests, self._request_streams.watched_requests
+        subscribed, is_awaited = subscriptions.services, awaited.has_calls
         for applied in batch:
             for event in applied.events:
                 match event:
+                    case BranchClosed():
+                        closed[event.regions] = closed.get(event.regions, 0) + 1
+                        if event.service in subscribed:
+                            subscriptions.branch_closed(event, applied.revision)
+                        if event.request_id in parked:
+                            wakes.add(event.request_id, event.branch_id)
                     case BranchOpened():
-                        opened.append(event.service)
-                        self._subscriptions.branch_opened(event)
-                        self._awaited_branches.wake(event.branch_id, event.request_id)
+                        opened[event.service] = opened.get(event.service, 0) + 1
+                        if event.service in subscribed:
+                            subscriptions.branch_opened(event)
+                        if is_awaited:
+                            awaited.wake(event.branch_id, event.request_id)
                         if event.request_id in parked:
                             wakes.add(event.request_id, event.branch_id)
                     case RequestOpened():
                         if event.request_id in parked:
                             wakes.requests[event.request_id] = None
-                    case BranchClosed():
-                        closed.append(event.regions)
-                        self._subscriptions.branch_closed(event, applied.revision)
-                        if event.request_id in parked:
-                            wakes.add(event.request_id, event.branch_id)
                     case RequestSettled():
                         pass
                     case WaitLeaseRenewed():
@@ -805,9 +839,6 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self._waits.wake(wakes)
         for group in changed_groups:
             self._subscriptions.group_changed(group)
-        if not self._has_past and self.replicator.state.state.past is not None:
-            self._has_past = True
-            self.names.keep()
 
     def _end_foreign_calls(self) -> None:
         """Ends the parked calls when the cluster becomes a shard, and when it is sealed."""
@@ -821,10 +852,12 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         if self.shards.is_sealed:
             self._subscriptions.end_all("sealed", error)
 
-    def _count_changes(self, opened: list[Service], closed: list[tuple[Region, ...]]) -> None:
-        for service, count in Counter(opened).items():
+    def _count_changes(
+        self, opened: dict[Service, int], closed: dict[tuple[Region, ...], int]
+    ) -> None:
+        for service, count in opened.items():
             self._observer.branch_registered(service, count)
-        for regions, count in Counter(closed).items():
+        for regions, count in closed.items():
             for region in regions or (ALL_REGIONS,):
                 self._observer.branch_closed(region, count)
 

@@ -7,11 +7,20 @@ woken by the local replica; no other node takes part.
 No wake-up is lost (semantics R5). A call looks at the state and parks without an `await` in
 between. The engine applies commands and wakes the parked calls without an `await` in between. So
 no change can happen after a call has looked and before it has parked.
+
+A wait needs no task, and most waits are over in `ParkedWaits.begin`. The others take these steps,
+each in a callback of the event loop:
+
+1. If the replica is not fresh enough, the wait catches up. Only this step has a task.
+2. The wait parks with a condition and an alarm. If its `await_registration_s` ends before its
+   timeout, it then parks again, with a condition that awaits no registration.
+3. An evaluation wakes it, or its alarm rings. One callback answers all waits that a turn has woken.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from contextlib import contextmanager
@@ -20,9 +29,17 @@ from itertools import islice
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Close
-from rendezvous_raft.node.admission import Admission, become_fresh
+from rendezvous_raft.core.model import Request
+from rendezvous_raft.node.admission import Admission, become_fresh, is_fresh, refuse_other_cluster
 from rendezvous_raft.node.calls import CloseGuard, WaitAnswer, WaitQuery
-from rendezvous_raft.node.conditions import Condition, Conditions, EarlyReleases, Waiter, Wakes
+from rendezvous_raft.node.conditions import (
+    Alarms,
+    Condition,
+    Conditions,
+    EarlyReleases,
+    Waiter,
+    Wakes,
+)
 from rendezvous_raft.node.leases import LeaseKeeper
 from rendezvous_raft.node.look_ups import LookUps
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
@@ -30,6 +47,7 @@ from rendezvous_raft.node.urgency import Urgency
 from rendezvous_raft.types import (
     BranchId,
     RequestId,
+    Revision,
     WaitOutcome,
     value,
 )
@@ -86,9 +104,14 @@ class ParkedWaits:
         """The conditions to evaluate."""
         self._paid_s = 0.0
         """When the evaluations so far will have taken no more than their share of the time."""
-        self._pause: asyncio.Future[None] | None = None
-        """Has a result when the evaluations go on. None while they do not pause."""
-        self._timeouts = asyncio.Lock()
+        self._pauses = False
+        """Whether the evaluations pause."""
+        self._alarms = Alarms(clock, self._alarm_rang)
+        self._woken: dict[Waiter, None] = {}
+        self._timed_out: OrderedDict[Waiter, None] = OrderedDict()
+        """Both wait for their answers."""
+        self._is_answering = False
+        """Whether `_answer` is scheduled."""
         self.released = 0
         """How many waits were blocked and then released, also by a mutual wait."""
 
@@ -100,136 +123,219 @@ class ParkedWaits:
         """The requests that have parked waits."""
         return self._parked
 
-    async def wait(self, query: WaitQuery, deadline_s: float) -> WaitAnswer:
-        """Serves `Node.wait`, and reports how it ended and how long it took."""
-        started_s = self._clock.monotonic_s()
-        outcome, prevented = "cancelled", False
+    def begin(self, query: WaitQuery, deadline_s: float) -> WaitAnswer | Waiter:
+        """Serves `Node.begin_wait`. Reports how each wait ended and how long it took."""
+        waiter = Waiter(query, self._clock.monotonic_s(), deadline_s, self._end)
         try:
-            with self._admission.wait():
-                answer = await self._wait(query, started_s, deadline_s)
-            outcome = answer.outcome.value
-            prevented = answer.prevented
-            self.released += answer.was_released
-            return answer
+            self._admission.wait_begun()
         except errors.RendezvousError as error:
-            outcome = error.code
+            self._report(waiter, error)
             raise
-        finally:
-            seconds = self._clock.monotonic_s() - started_s
-            region = query.scope.region
-            if not (query.continues and outcome == WaitOutcome.TIMED_OUT.value):
-                self._observer.wait_done(outcome, seconds, region, prevented=prevented)
+        try:
+            if not is_fresh(self._replicator, query.freshness):
+                waiter.catching_up = asyncio.get_running_loop().create_task(self._catch_up(waiter))
+                return waiter
+            refuse_other_cluster(self._replicator, query.freshness, query.request_id)
+            answer = self._look(waiter)
+        except Exception as error:
+            self._end(waiter, error)
+            raise
+        if answer is None:
+            return waiter
+        self._end(waiter, answer)
+        return answer
 
-    async def _wait(self, query: WaitQuery, started_s: float, deadline_s: float) -> WaitAnswer:
-        end_s = min(started_s + query.timeout_s, deadline_s)
-        fresh_by_s = end_s if query.timeout_s else deadline_s
-        await become_fresh(
-            self._replicator, self._admission, query.freshness, fresh_by_s, query.request_id
-        )
-        # The node may have begun to drain in between. That ended only the waits that were parked.
-        self._admission.refuse_new_calls()
-        waiter = Waiter(query)
-        if condition := self._look_once(query):
-            return condition.answer(0.0, waiter)
-        await self._park(waiter, started_s + query.await_registration_s, end_s)
-        blocked_for_s = self._clock.monotonic_s() - waiter.since_s if waiter.since_s else 0.0
+    async def _catch_up(self, waiter: Waiter) -> None:
+        query = waiter.query
+        fresh_by_s = waiter.end_s if query.timeout_s else waiter.deadline_s
+        try:
+            await become_fresh(
+                self._replicator, self._admission, query.freshness, fresh_by_s, query.request_id
+            )
+            # The node may have begun to drain in between. That ended only the parked waits.
+            self._admission.refuse_new_calls()
+        except Exception as error:  # noqa: BLE001  the caller gets it
+            waiter.catching_up = None
+            self._deliver(waiter, error)
+        else:
+            waiter.catching_up = None
+            self._step(waiter, self._look)
+
+    def _step(self, waiter: Waiter, step: Callable[[Waiter], WaitAnswer | None]) -> None:
+        """Takes a step of a wait. Its answer or its error ends this wait, and no other."""
+        if not waiter.is_in_progress:
+            return
+        try:
+            answer = step(waiter)
+        except Exception as error:  # noqa: BLE001  the caller gets it
+            self._deliver(waiter, error)
+        else:
+            if answer is not None:
+                self._deliver(waiter, answer)
+
+    def _deliver(self, waiter: Waiter, outcome: WaitAnswer | Exception) -> None:
+        if waiter.is_in_progress:
+            on_end = waiter.on_end
+            del waiter.on_end  # it refers to the caller, which refers to the waiter
+            self._end(waiter, outcome)
+            on_end(outcome)
+
+    def _end(self, waiter: Waiter, outcome: WaitAnswer | Exception | None = None) -> None:
+        """Removes every trace of a wait (G7). Without an outcome, it was cancelled."""
+        waiter.is_in_progress, waiter.error = False, None
+        if waiter.catching_up is not None:
+            waiter.catching_up.cancel()
+            waiter.catching_up = None
+        if waiter.has_condition:
+            self._unpark(waiter)
+        self._admission.wait_ended()
+        self._report(waiter, outcome)
+
+    def _report(self, waiter: Waiter, outcome: WaitAnswer | Exception | None) -> None:
+        query, name, prevented = waiter.query, "cancelled", False
+        if isinstance(outcome, WaitAnswer):
+            if query.continues and outcome.outcome is WaitOutcome.TIMED_OUT:
+                return
+            name = outcome.outcome.value
+            if outcome.was_released:
+                self.released += 1
+                prevented = outcome.prevented
+        elif isinstance(outcome, errors.RendezvousError):
+            name = outcome.code
+        seconds = self._clock.monotonic_s() - waiter.started_s
+        self._observer.wait_done(name, seconds, query.scope.region, prevented=prevented)
+
+    def _look(self, waiter: Waiter) -> WaitAnswer | None:
+        """Looks at a replica that is fresh enough. Returns the answer, or parks the wait."""
+        query = waiter.query
+        is_patient = query.await_registration_s > 0
+        condition = Condition(query, self._replicator, self._early, awaits_registration=is_patient)
+        request = self._replicator.state.state.requests.get(query.request_id)
+        is_evaluated = self._may_evaluate_at_once(query, request)
+        if is_evaluated:
+            begun_s = self._clock.monotonic_s()
+            is_over = condition.evaluate(self._clock.wall_ms())
+            if request is not None and request.open_branches:
+                self._pay(begun_s)
+            if is_over and not condition.missing:  # those need a look-up
+                return condition.answer(0.0, waiter)
+        self._park(waiter, condition, is_evaluated=is_evaluated)
+        return None
+
+    def _may_evaluate_at_once(self, query: WaitQuery, request: Request | None) -> bool:
+        """Returns False if a new wait must take its turn, or may share the condition of another."""
+        if request is not None and request.open_branches:
+            return not self._pauses and query.request_id not in self._parked
+        branches = 0 if request is None else len(request.branches)
+        return max(branches, len(query.required_branches)) <= SMALL_BRANCHES_MAX
+
+    def _park(self, waiter: Waiter, wanted: Condition, *, is_evaluated: bool) -> None:
+        """Adds the waiter to a condition, or to an equal one that exists, and sets its alarm."""
+        query = waiter.query
+        conditions = self._parked.get(query.request_id)
+        if conditions is None:
+            conditions = self._parked[query.request_id] = Conditions()
+        condition = waiter.condition = conditions.add(wanted)
+        condition.waiters[waiter] = None
+        waiter.has_condition = True
+        for branch_id in query.required_branches:
+            self._requiring.setdefault(branch_id, {})[waiter] = None
+        if condition is wanted and is_evaluated:
+            self._follow(condition, condition.held_by, None)
+        else:
+            # Leases that were renewed before this wait began prove nothing to it.
+            condition.unconfirmed_since = None
+            waiter.times_blocked = condition.times_blocked
+            self._make_due((condition,))
+            self._evaluate_due()
+        waiter.arrivals = condition.arrivals
+        if waiter not in self._woken:
+            waiter.is_parked = True
+            self._count += 1
+            waiter.since_s = waiter.since_s or self._clock.monotonic_s()
+            self._changed(query.request_id)
+            self._alarms.set(waiter, min(_patience_end_s(waiter), waiter.end_s))
+
+    def _unpark(self, waiter: Waiter) -> None:
+        """Undoes `_park`, and notes in the waiter what it has seen."""
+        query, condition = waiter.query, waiter.condition
+        waiter.has_condition = False
+        self._alarms.clear(waiter)
+        self._woken.pop(waiter, None)
+        self._timed_out.pop(waiter, None)
+        waiter.was_blocked |= condition.times_blocked > waiter.times_blocked
+        waiter.saw_arrival |= condition.arrivals > waiter.arrivals
+        del condition.waiters[waiter]
+        for branch_id in query.required_branches:
+            requiring = self._requiring.get(branch_id, {})
+            if requiring.pop(waiter, waiter) is None and not requiring:
+                del self._requiring[branch_id]
+        if not condition.waiters and not condition.is_over:
+            self._forget(condition, condition.held_by)
+        if waiter.is_parked:
+            waiter.is_parked = False
+            self._count -= 1
+            self._changed(query.request_id)
+
+    def _alarm_rang(self, waiter: Waiter) -> None:
+        if waiter in self._woken or not waiter.is_in_progress:
+            return
+        if _patience_end_s(waiter) < waiter.end_s:
+            self._step(waiter, self._stop_awaiting_registration)
+        else:
+            self._timed_out[waiter] = None
+            self._answer_soon()
+
+    def _stop_awaiting_registration(self, waiter: Waiter) -> None:
+        self._unpark(waiter)
+        wanted = Condition(waiter.query, self._replicator, self._early, awaits_registration=False)
+        self._park(waiter, wanted, is_evaluated=False)
+
+    def _wake(self, waiter: Waiter) -> None:
+        self._woken[waiter] = None
+        self._answer_soon()
+
+    def _answer_soon(self) -> None:
+        if not self._is_answering:
+            self._is_answering = True
+            asyncio.get_running_loop().call_soon(self._answer)
+
+    def _answer(self) -> None:
+        """Answers all woken waits. Many waits can time out together, so it answers one of those."""
+        self._is_answering = False
+        for waiter in tuple(self._woken):
+            self._step(waiter, self._answer_woken)
+        if self._timed_out and not self._pauses:
+            waiter, _ = self._timed_out.popitem(last=False)
+            self._step(waiter, self._answer_timed_out)
+            if self._timed_out:
+                self._answer_soon()
+
+    def _answer_woken(self, waiter: Waiter) -> WaitAnswer:
+        if waiter.error is not None:
+            raise waiter.error.with_traceback(None)
+        waiter.was_blocked |= waiter.is_parked and waiter.condition.awaits_registration
+        self._unpark(waiter)
+        return waiter.condition.answer(self._blocked_for_s(waiter), waiter)
+
+    def _answer_timed_out(self, waiter: Waiter) -> WaitAnswer:
         condition = waiter.condition
-        if waiter.woken.done():
-            waiter.woken.result()
-            return condition.answer(blocked_for_s, waiter)
-        if deadline_s < started_s + query.timeout_s:
+        self._evaluate(condition)  # when the time and a change arrive together, the change wins
+        if waiter in self._woken:
+            return self._answer_woken(waiter)
+        if waiter.deadline_s < waiter.started_s + waiter.query.timeout_s:
             raise errors.DeadlineExceeded(
                 "the deadline of the call passed while the wait was blocked; to get an answer "
                 "instead, use a deadline that is longer than the timeout of the wait",
                 revision=condition.revision,
             )
         begun_s = self._clock.monotonic_s()
-        answer = condition.answer_timed_out(blocked_for_s, self._clock.wall_ms())
+        answer = condition.answer_timed_out(self._blocked_for_s(waiter), self._clock.wall_ms())
         self._pay(begun_s)
         return answer
 
-    def _look_once(self, query: WaitQuery) -> Condition | None:
-        """Returns the condition of a wait for a small request with nothing open, if it is over."""
-        request = self._replicator.state.state.requests.get(query.request_id)
-        if request and (request.open_branches or len(request.branches) > SMALL_BRANCHES_MAX):
-            return None
-        if len(query.required_branches) > SMALL_BRANCHES_MAX:
-            return None
-        is_patient = query.await_registration_s > 0
-        condition = Condition(query, self._replicator, self._early, awaits_registration=is_patient)
-        is_over = condition.evaluate(self._clock.wall_ms())
-        return condition if is_over and not condition.missing else None  # those need a look-up
-
-    async def _park(self, waiter: Waiter, await_end_s: float, end_s: float) -> None:
-        """Blocks until the wait is over or its time has passed (G7)."""
-        is_patient = waiter.query.await_registration_s > 0
-        if is_patient and await_end_s < end_s:
-            with self._parked_for(waiter, awaits_registration=True):
-                await self._sleep(waiter, await_end_s)
-            is_patient = False
-            if waiter.woken.done():
-                return
-        with self._parked_for(waiter, awaits_registration=is_patient):
-            await self._sleep(waiter, end_s)
-            if waiter.woken.done():
-                return
-            # Many waits can time out together. One of them is answered per turn of the event loop.
-            async with self._timeouts:
-                while self._pause is not None:
-                    await asyncio.wait((self._pause,))
-            # When the time and a change arrive together, the change wins.
-            self._evaluate(waiter.condition)
-
-    async def _sleep(self, waiter: Waiter, until_s: float) -> None:
-        """Blocks until the waiter is woken, or until this time."""
-        if not waiter.woken.done():
-            left_s = max(0.0, until_s - self._clock.monotonic_s())
-            await _done_or_later(waiter.woken, left_s)
-            if waiter.condition.awaits_registration and waiter.woken.done():
-                waiter.was_blocked = True
-
-    @contextmanager
-    def _parked_for(self, waiter: Waiter, *, awaits_registration: bool) -> Iterator[None]:
-        """Parks the waiter until the block ends. Evaluates its condition before the block."""
-        query = waiter.query
-        conditions = self._parked.setdefault(query.request_id, Conditions())
-        condition = waiter.condition = conditions.add(
-            Condition(
-                query,
-                self._replicator,
-                self._early,
-                awaits_registration=awaits_registration,
-            )
-        )
-        # Leases that were renewed before this wait began prove nothing to it.
-        condition.unconfirmed_since = None
-        condition.waiters[waiter] = None
-        for branch_id in query.required_branches:
-            self._requiring.setdefault(branch_id, {})[waiter] = None
-        times_blocked = condition.times_blocked
-        self._make_due((condition,))
-        self._evaluate_due()
-        arrivals = condition.arrivals
-        is_parked = not waiter.woken.done()
-        if is_parked:
-            self._count += 1
-            waiter.since_s = waiter.since_s or self._clock.monotonic_s()
-            self._changed(query.request_id)
-        try:
-            yield
-        finally:
-            waiter.was_blocked |= condition.times_blocked > times_blocked
-            waiter.saw_arrival |= condition.arrivals > arrivals
-            del condition.waiters[waiter]
-            for branch_id in dict.fromkeys(query.required_branches):
-                del self._requiring[branch_id][waiter]
-                if not self._requiring[branch_id]:
-                    del self._requiring[branch_id]
-            if not condition.waiters and not condition.is_over:
-                self._forget(condition, condition.held_by)
-            if is_parked:
-                self._count -= 1
-                self._changed(query.request_id)
+    def _blocked_for_s(self, waiter: Waiter) -> float:
+        return self._clock.monotonic_s() - waiter.since_s if waiter.since_s else 0.0
 
     def _make_due(self, conditions: Iterable[Condition]) -> None:
         for condition in conditions:
@@ -237,7 +343,7 @@ class ParkedWaits:
 
     def _evaluate_due(self) -> None:
         """Evaluates the conditions that are due, one of each request in turn, until a pause."""
-        while self._due and self._pause is None:
+        while self._due and not self._pauses:
             request_id, conditions = self._due.popitem(last=False)
             condition, _ = conditions.popitem(last=False)
             if conditions:
@@ -250,17 +356,22 @@ class ParkedWaits:
             return
         held_by, unconfirmed_since = condition.held_by, condition.unconfirmed_since
         begun_s = self._clock.monotonic_s()
-        is_over = condition.evaluate(self._clock.wall_ms())
+        condition.evaluate(self._clock.wall_ms())
+        self._follow(condition, held_by, unconfirmed_since)
+        self._pay(begun_s)
+
+    def _follow(
+        self, condition: Condition, held_by: BranchId | None, unconfirmed_since: Revision | None
+    ) -> None:
+        """Acts on an evaluation. The arguments are those of the condition before it."""
         for branch_id in condition.missing:
             self._look_ups.want(condition.request_id, branch_id, condition.scope)
-        self._pay(begun_s)
         if condition.missing:
             self._missing[condition] = None
-        if is_over:
+        if condition.is_over:
             self._forget(condition, held_by)
             for waiter in condition.waiters:
-                if not waiter.woken.done():
-                    waiter.woken.set_result(None)
+                self._wake(waiter)
             return
         self._urgency.judge(condition)
         if condition.held_by != held_by:
@@ -289,16 +400,15 @@ class ParkedWaits:
         """Counts the time since then. Lets the evaluations pause when they have had their share."""
         now_s = self._clock.monotonic_s()
         self._paid_s = max(self._paid_s, begun_s) + SHARE * (now_s - begun_s)
-        if self._pause is None and self._paid_s > now_s + SHARE * SLICE_S:
-            loop = asyncio.get_running_loop()
-            self._pause = loop.create_future()
-            loop.call_later(self._paid_s - now_s, self._go_on)
+        if not self._pauses and self._paid_s > now_s + SHARE * SLICE_S:
+            self._pauses = True
+            asyncio.get_running_loop().call_later(self._paid_s - now_s, self._go_on)
 
     def _go_on(self) -> None:
-        if self._pause is not None:
-            self._pause.set_result(None)
-            self._pause = None
+        self._pauses = False
         self._evaluate_due()
+        if self._timed_out:
+            self._answer_soon()
 
     @contextmanager
     def released_early(
@@ -319,13 +429,14 @@ class ParkedWaits:
             self._early.add_guarded(unknown, guard)
         self._early.add(regional)
         try:
-            wakes = Wakes()
-            for close in regional + unknown:
-                branch = branches.get(close.branch_id)
-                if branch is not None:
-                    wakes.add(branch.request_id, close.branch_id)
-                self.add_requiring(wakes, close.branch_id)
-            self.wake(wakes)
+            if self._parked:
+                wakes = Wakes()
+                for close in regional + unknown:
+                    branch = branches.get(close.branch_id)
+                    if branch is not None and branch.request_id in self._parked:
+                        wakes.add(branch.request_id, close.branch_id)
+                    self.add_requiring(wakes, close.branch_id)
+                self.wake(wakes)
             yield
         finally:
             self._early.remove(regional)
@@ -369,8 +480,9 @@ class ParkedWaits:
         """Ends every parked wait with an error."""
         for request_id in self._parked:
             for waiter in self.of_request(request_id):
-                if not waiter.woken.done():
-                    waiter.woken.set_exception(error)
+                if waiter not in self._woken:
+                    waiter.error = error
+                    self._wake(waiter)
 
     def of_request(self, request_id: RequestId) -> Iterator[Waiter]:
         """Yields the parked waits of one request."""
@@ -389,22 +501,11 @@ class ParkedWaits:
         return tuple(islice(self._parked, count_max))
 
 
-async def _done_or_later(future: asyncio.Future[None], seconds: float) -> None:
-    """Does what `asyncio.wait` does for one future, with less work."""
-    loop = asyncio.get_running_loop()
-    ended: asyncio.Future[None] = loop.create_future()
-
-    def end(_: object = None) -> None:
-        if not ended.done():
-            ended.set_result(None)
-
-    future.add_done_callback(end)
-    timer = loop.call_later(seconds, end)
-    try:
-        await ended
-    finally:
-        timer.cancel()
-        future.remove_done_callback(end)
+def _patience_end_s(waiter: Waiter) -> float:
+    """Returns until when a wait awaits a registration. Infinite if its condition awaits none."""
+    if waiter.condition.awaits_registration:
+        return waiter.started_s + waiter.query.await_registration_s
+    return math.inf
 
 
 @value
@@ -429,6 +530,11 @@ class AwaitedBranches:
         self._admission = admission
         self._futures: dict[BranchId | _FirstBranch, dict[asyncio.Future[None], None]] = {}
         self._ended: errors.RendezvousError | None = None
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call is parked."""
+        return bool(self._futures)
 
     async def wait_all(self, branch_ids: Iterable[BranchId], end_s: float) -> bool:
         """Blocks until every branch is registered. Returns False if `end_s` comes first."""
@@ -498,9 +604,8 @@ class AwaitedBranches:
 
     def wake(self, branch_id: BranchId, request_id: RequestId) -> None:
         """Wakes the calls that wait for this branch, which was just registered."""
-        if self._futures:
-            self._wake(branch_id)
-            self._wake(_FirstBranch(request_id))
+        self._wake(branch_id)
+        self._wake(_FirstBranch(request_id))
 
     def _wake(self, awaited: BranchId | _FirstBranch) -> None:
         for future in self._futures.pop(awaited, ()):

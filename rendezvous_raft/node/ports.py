@@ -82,8 +82,8 @@ class IdSource(Protocol):
 class NodeObserver(Protocol):
     """Receives reports synchronously. Its methods must be cheap and must not raise."""
 
-    def proposal_done(self, outcome: str, seconds: float) -> None:
-        """Reports the end of a proposal: `applied`, `rejected`, `cancelled` or an error code."""
+    def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
+        """Reports the end of commands: `applied`, `rejected`, `cancelled` or an error code."""
         ...
 
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
@@ -121,7 +121,7 @@ class NodeObserver(Protocol):
 class SilentObserver:
     """Ignores every report. Subclass it to receive only some of them."""
 
-    def proposal_done(self, outcome: str, seconds: float) -> None:
+    def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
         """Ignored."""
 
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:

@@ -17,8 +17,7 @@ has become a member, it gets nothing. If that takes too long, it gets every bran
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator
 from functools import partial
 from typing import TypeAlias
 
@@ -44,7 +43,16 @@ from rendezvous_raft.node.groups import GroupKeeper, GroupMembership, Owners
 from rendezvous_raft.node.ports import NodeObserver, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.types import BranchId, BranchKind, Region, RequestId, Revision, Service, Tag
+from rendezvous_raft.types import (
+    BranchId,
+    BranchKind,
+    Region,
+    RequestId,
+    Revision,
+    Service,
+    Tag,
+    value,
+)
 
 EVERY_REGION = Region("")
 """The region of a subscriber that gets the branches of all regions."""
@@ -55,6 +63,9 @@ SHARE_HASHES_MAX = 1_500
 """Hashes computed for one subscriber in one turn of the event loop: 1 to 2 ms."""
 CHANGES_READ_MAX = 1_000
 """Changes that a feed keeps after every subscriber has read them. It looks for them that rarely."""
+FEEDS_SCANNED_MAX = 4
+"""A node usually has the monitors of one region. With so few feeds for a service, it asks which of
+them a branch concerns, and does not look up each region of the branch."""
 
 
 ReadPart: TypeAlias = "Callable[[int], tuple[list[BranchIsOpen], int | None]]"
@@ -62,15 +73,16 @@ ReadChanges: TypeAlias = "Callable[[], list[BranchIsOpen | BranchIsClosed]]"
 Turn: TypeAlias = Callable[[], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Change:
     """A branch was opened or closed."""
 
     event: BranchIsOpen | BranchIsClosed
     tag: Tag
     sequence: int
-    """Sequence number of the branch, or 0 if its request expired in the same batch of commands."""
-    owners: Owners = field(default_factory=dict)
+    """Sequence number of the branch, by which group members remember it. 0 if no member reads the
+    change, or if its request expired in the same batch of commands."""
+    owners: Owners
     """The members that own a new branch, once a group has computed it. They may change afterwards,
     but then the new owner reads the branch from the state."""
     is_look_up: bool = False
@@ -84,6 +96,8 @@ class Feed:
 
     def __init__(self) -> None:
         self.subscribers: dict[Subscriber, None] = {}
+        self.members = 0
+        """How many of them are in a group."""
         self.end = 0
         """Number of the next change."""
         self.check_at = 0
@@ -116,6 +130,7 @@ class Feed:
     def forget(self, subscriber: Subscriber) -> None:
         """Removes a subscriber."""
         del self.subscribers[subscriber]
+        self.members -= bool(subscriber.key.group)
         self._resting.pop(subscriber, None)
 
     def check(self, len_max: int) -> list[Subscriber]:
@@ -291,6 +306,11 @@ class Subscriptions:
         self._observer = observer
         self._by_service: dict[Service, dict[Region, Feed]] = {}
 
+    @property
+    def services(self) -> Container[Service]:
+        """The services that have subscribers."""
+        return self._by_service
+
     async def subscribe(self, key: SubscriptionKey) -> AsyncGenerator[list[SubscriptionEvent]]:
         """Serves `Node.subscribe`."""
         self._admission.refuse_new_calls()
@@ -320,6 +340,7 @@ class Subscriptions:
         self._by_service.setdefault(key.service, {})[key.region] = feed
         subscriber = Subscriber(key, feed)
         feed.subscribers[subscriber] = None
+        feed.members += bool(key.group)
         self._changed()
         if key.group:
             self._join(subscriber)
@@ -468,38 +489,32 @@ class Subscriptions:
 
     def branch_opened(self, event: BranchOpened) -> None:
         """Sends a newly registered branch to the subscribers of its regions."""
-        if event.service not in self._by_service or not event.monitored:
-            return
-        if not event.regions and not event.is_global:
-            return
-        opened = BranchIsOpen(
-            branch_id=event.branch_id,
-            request_id=event.request_id,
-            tag=event.tag,
-            locator=event.locator,
-            registered_at_ms=event.at_ms,
-            is_global=event.is_global,
-            revision=event.revision,
-        )
-        change = Change(opened, event.tag, self._sequence_of(event.branch_id))
-        self._publish(event.service, event.regions, change)
+        if feeds := self._feeds_told_of(event):
+            opened = BranchIsOpen(
+                event.branch_id,
+                event.request_id,
+                event.tag,
+                event.locator,
+                event.at_ms,
+                event.is_global,
+                event.revision,
+            )
+            sequence = self._sequence_of(event.branch_id, feeds)
+            self._publish(feeds, Change(opened, event.tag, sequence, {}))
 
     def branch_closed(self, event: BranchClosed, revision: Revision) -> None:
         """Tells the subscribers of the regions where a branch was closed."""
-        if event.service not in self._by_service or not event.monitored:
-            return
-        if not event.regions and not event.is_global:
-            return
-        closed = BranchIsClosed(event.branch_id, event.request_id, event.is_global, revision)
-        change = Change(closed, event.tag, self._sequence_of(event.branch_id))
-        self._publish(event.service, event.regions, change)
+        if feeds := self._feeds_told_of(event):
+            closed = BranchIsClosed(event.branch_id, event.request_id, event.is_global, revision)
+            sequence = self._sequence_of(event.branch_id, feeds)
+            self._publish(feeds, Change(closed, event.tag, sequence, {}))
 
     def request_expired(self, event: RequestExpired, revision: Revision) -> None:
         """Reports the open branches of an expired request as closed."""
         for branch in event.branches:
             closed = BranchIsClosed(branch.branch_id, event.request_id, branch.is_global, revision)
-            change = Change(closed, branch.tag, branch.sequence)
-            self._publish(branch.service, branch.regions, change)
+            change = Change(closed, branch.tag, branch.sequence, {})
+            self._publish(self._feeds_of(branch.service, branch.regions), change)
 
     def look_up_changed(self, event: LookUpAsked | LookUpEnded, revision: Revision) -> None:
         """Reports a branch that is not registered like any other, so all monitors look for it."""
@@ -509,22 +524,35 @@ class Subscriptions:
             sent = BranchIsOpen(*ids, Tag(""), b"", event.at_ms, is_global=False, revision=revision)
         else:
             sent = BranchIsClosed(*ids, is_global=False, revision=revision)
-        self._publish(event.service, event.regions, Change(sent, Tag(""), 0, is_look_up=True))
+        change = Change(sent, Tag(""), 0, {}, is_look_up=True)
+        self._publish(self._feeds_of(event.service, event.regions), change)
 
-    def _sequence_of(self, branch_id: BranchId) -> int:
-        """Returns the sequence number of a branch, or 0 if it expired in the same batch."""
-        branch = self._replicator.state.state.branches.get(branch_id)
-        return 0 if branch is None else branch.sequence
+    def _feeds_told_of(self, event: BranchOpened | BranchClosed) -> list[Feed]:
+        if event.monitored and (event.regions or event.is_global):
+            return self._feeds_of(event.service, event.regions)
+        return []
 
-    def _publish(self, service: Service, regions: tuple[Region, ...], change: Change) -> None:
-        """Adds a change to the feeds of these regions, or of all regions if empty."""
-        feeds = self._by_service.get(service)
-        if feeds is None:
-            return
-        for region in (*regions, EVERY_REGION) if regions else tuple(feeds):
-            feed = feeds.get(region)
-            if feed is None:
-                continue
+    def _feeds_of(self, service: Service, regions: tuple[Region, ...]) -> list[Feed]:
+        """Returns the feeds of these regions, or of all regions if empty."""
+        feeds = self._by_service.get(service, {})
+        if regions and len(feeds) > FEEDS_SCANNED_MAX:
+            return [feeds[region] for region in (*regions, EVERY_REGION) if region in feeds]
+        found = []
+        for region in feeds:
+            if region in regions or not regions or region == EVERY_REGION:
+                found.append(feeds[region])  # noqa: PERF401 - a comprehension is a call
+        return found
+
+    def _sequence_of(self, branch_id: BranchId, feeds: list[Feed]) -> int:
+        """Returns `Change.sequence` for a change in these feeds."""
+        for feed in feeds:
+            if feed.members:
+                branch = self._replicator.state.state.branches.get(branch_id)
+                return 0 if branch is None else branch.sequence
+        return 0
+
+    def _publish(self, feeds: list[Feed], change: Change) -> None:
+        for feed in feeds:
             feed.append(change)
             if feed.end >= feed.check_at:
                 for subscriber in feed.check(self._limits.subscription_queue_len_max):

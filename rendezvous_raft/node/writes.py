@@ -1,13 +1,15 @@
-"""Follows the write of a client from its proposal to its result.
+"""Follows the writes of clients from their proposal to their results.
 
-A write needs no task: `begin` returns at once, and `Write.end` does not block. A stream of a client
-may therefore begin hundreds of them at little cost.
+The commands that arrive together are one `Write`. They share an admission, a deadline, a future and
+the updates of the metrics, and need no task. A single command is a batch of one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TypeAlias, cast
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import Command
@@ -15,7 +17,11 @@ from rendezvous_raft.core.results import Applied, Rejected, Result
 from rendezvous_raft.node.admission import Admission
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
 from rendezvous_raft.node.rejections import rejection_error
+from rendezvous_raft.protocol.consensus import Submitted
 from rendezvous_raft.types import Revision
+
+Outcome: TypeAlias = Applied | errors.RendezvousError | None
+"""How one command ended. None: its caller had given it up."""
 
 
 @dataclass(slots=True, eq=False)
@@ -29,62 +35,118 @@ class Writes:
 
     def begin(self, command: Command, deadline_s: float, *, may_delay: bool = False) -> Write:
         """Proposes a command. Raises the errors of `Admission` and `Replicator.submit`."""
-        self.admission.admit_proposal()
+        return self._begin_first([command], deadline_s, may_delay=may_delay)
+
+    def begin_all(
+        self, commands: list[Command], deadline_s: float, *, may_delay: bool
+    ) -> Iterator[Write | errors.RendezvousError]:
+        """Proposes commands in their order, in as few writes as the limits allow.
+
+        Yields each write, which stands for the next `count` commands, and the error of each command
+        that is refused.
+        """
+        while commands:
+            try:
+                write = self._begin_first(commands, deadline_s, may_delay=may_delay)
+            except errors.RendezvousError as error:
+                commands = commands[1:]
+                yield error
+            else:
+                commands = commands[write.count :]
+                yield write
+
+    def _begin_first(self, commands: list[Command], deadline_s: float, *, may_delay: bool) -> Write:
+        admitted = commands[: self.admission.admit_proposal()]
         try:
-            answer = self.replicator.submit(command, deadline_s=deadline_s, may_delay=may_delay)
+            submitted = self.replicator.submit(admitted, deadline_s=deadline_s, may_delay=may_delay)
         except errors.RendezvousError as error:
             self.observer.proposal_done(error.code, 0.0)
             raise
-        self.admission.proposal_begun(answer)
-        return Write(self, answer, self.clock.monotonic_s())
+        self.admission.proposal_begun(submitted.answer, submitted.count)
+        return Write(self, submitted, submitted.count, self.clock.monotonic_s())
 
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """A proposed command. Call either `result` or `end`, and only once."""
+    """Proposed commands. Call either `result` or `end`, and only once."""
 
     _writes: Writes
-    answer: asyncio.Future[Applied]
-    """Done when the write is over. Cancelling it gives the write up (G7)."""
+    _submitted: Submitted[Applied]
+    count: int
     _started_s: float
+    _given_up: set[int] = field(default_factory=set)
+
+    @property
+    def answer(self) -> asyncio.Future[list[Applied | None]]:
+        """Done when the write is over."""
+        return self._submitted.answer
+
+    def give_up(self, place: int) -> None:
+        """Gives up one command, which frees its place at once. The others continue (G7)."""
+        self._given_up.add(place)
+        self._writes.admission.command_withdrawn(self.answer)
+        self._report("cancelled", 1)
+        if len(self._given_up) == self.count:
+            self.answer.cancel()
+        else:
+            self._submitted.withdraw(place)
 
     async def result(self) -> tuple[Result, Revision]:
-        """Blocks until the write is over, and returns what `end` returns."""
-        try:
-            await self.answer
-        except errors.RendezvousError:
-            pass  # `end` raises it
-        except BaseException:
-            self._leave("cancelled")
-            raise
-        return self.end()
-
-    def end(self) -> tuple[Result, Revision]:
-        """Returns the result of a write that is over.
+        """Blocks until the write of a single command is over, and returns its result.
 
         Raises:
             RendezvousError: the state machine rejected the command, or see `Replicator.propose`.
-            asyncio.CancelledError: it was given up.
         """
-        outcome = "cancelled"
         try:
-            applied = self.answer.result()
-            result = applied.result
-            outcome = "rejected" if isinstance(result, Rejected) else "applied"
-        except errors.RendezvousError as error:
-            outcome = error.code
+            await self.answer
+        except errors.RendezvousError:
+            pass  # `end` returns it
+        except BaseException:
+            self._leave()
+            self._report("cancelled", 1)
             raise
-        finally:
-            self._leave(outcome)
-        if isinstance(result, Rejected):
-            rejection = rejection_error(result, applied.revision)
-            if isinstance(rejection, errors.LimitExceeded):
-                self._writes.observer.limit_exceeded(result.detail)
-            raise rejection
-        return result, applied.revision
+        outcomes = list(self.end())
+        if isinstance(outcomes[0], Applied):
+            return outcomes[0].result, outcomes[0].revision
+        # The traceback of the error refers to this frame, so no variable may keep the error.
+        raise cast("errors.RendezvousError", outcomes.pop())
 
-    def _leave(self, outcome: str) -> None:
-        writes = self._writes
-        writes.admission.proposal_ended(self.answer)
-        del self.answer  # the traceback of its error refers to this object
-        writes.observer.proposal_done(outcome, writes.clock.monotonic_s() - self._started_s)
+    def end(self) -> Sequence[Outcome]:
+        """Returns the outcome of each command of a write that is over. A rejection is an error."""
+        answer = self._leave()
+        outcomes: list[Outcome]
+        wanted = self.count - len(self._given_up)
+        if answer.cancelled():
+            self._report("cancelled", wanted)
+            return [None] * self.count
+        if isinstance(error := answer.exception(), errors.RendezvousError):
+            self._report(error.code, wanted)
+            return [None if place in self._given_up else error for place in range(self.count)]
+        outcomes, rejected = [*answer.result()], 0
+        for place, applied in enumerate(answer.result()):
+            if applied is None or place in self._given_up:
+                outcomes[place] = None
+            elif isinstance(applied.result, Rejected):
+                rejected += 1
+                outcomes[place] = self._rejection(applied.result, applied.revision)
+        self._report("applied", wanted - rejected)
+        self._report("rejected", rejected)
+        return outcomes
+
+    def _rejection(self, result: Rejected, at: Revision) -> errors.RendezvousError:
+        error = rejection_error(result, at)
+        if isinstance(error, errors.LimitExceeded):
+            self._writes.observer.limit_exceeded(result.detail)
+        return error
+
+    def _leave(self) -> asyncio.Future[list[Applied | None]]:
+        answer = self.answer
+        self._writes.admission.proposal_ended(answer)
+        del self._submitted  # the traceback of its error refers to this object
+        return answer
+
+    def _report(self, outcome: str, count: int) -> None:
+        if count:
+            writes = self._writes
+            seconds = writes.clock.monotonic_s() - self._started_s
+            writes.observer.proposal_done(outcome, seconds, count)

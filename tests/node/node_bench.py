@@ -118,8 +118,8 @@ class Book(SilentObserver):
         self.limits: list[str] = []
         self.digests: list[tuple[int, str]] = []
 
-    def proposal_done(self, outcome: str, seconds: float) -> None:
-        self.proposals.append(outcome)
+    def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
+        self.proposals += [outcome] * count
 
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
         self.waits.append((outcome, region, prevented))
@@ -259,7 +259,9 @@ class NodeBench:
         """G7: no waiter, no place taken."""
         assert self.node.statistics().waits_in_progress == 0
         assert len(self.node._waits) == 0
-        assert self.node._waits._parked == {}
+        waits = self.node._waits
+        assert waits._parked == waits._requiring == waits._alarms._by_ms == waits._woken == {}
+        assert not waits._timed_out
         assert self.node._awaited_branches._futures == {}
         assert len(self.node._request_streams) == 0
         assert self.node._request_streams._watchers == {}

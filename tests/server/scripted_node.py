@@ -10,12 +10,13 @@ from typing import Any
 
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.results import (
+    Applied,
     BranchesClosed,
     BranchesRegistered,
     CloseOutcome,
     RequestRegistered,
 )
-from rendezvous_raft.errors import Draining
+from rendezvous_raft.errors import Draining, RendezvousError
 from rendezvous_raft.node.calls import (
     BranchClosing,
     BranchRegistration,
@@ -135,6 +136,35 @@ class KnownNames:
         return ()
 
 
+class ScriptedWrite:
+    count = 1
+
+    def __init__(self, call):
+        self.answer = asyncio.create_task(call)
+
+    def give_up(self, _place):
+        self.answer.cancel()
+
+    def end(self):
+        if self.answer.cancelled():
+            return [None]
+        if isinstance(self.answer.exception(), RendezvousError):
+            return [self.answer.exception()]
+        result, revision = self.answer.result()
+        return [Applied(revision, result)]
+
+
+class ScriptedWaiter:
+    def __init__(self, call):
+        task = asyncio.create_task(call)
+        task.add_done_callback(self._ended)
+        self.cancel = task.cancel
+
+    def _ended(self, task):
+        if not task.cancelled():
+            self.on_end(task.exception() or task.result())
+
+
 class ScriptedNode:
     """`answers[method]` is an exception, a value, a Gate, or a function of the argument."""
 
@@ -208,9 +238,12 @@ class ScriptedNode:
             "register_branches", registration, deadline_s, lambda _: (registered, Revision(42))
         )
 
-    def begin_registration(self, registration: BranchRegistration, deadline_s: float) -> Any:
-        answer = asyncio.create_task(self.register_branches(registration, deadline_s=deadline_s))
-        return SimpleNamespace(answer=answer, end=answer.result)
+    def begin_registrations(self, registrations, deadline_s):
+        for registration in registrations:
+            yield ScriptedWrite(self.register_branches(registration, deadline_s=deadline_s))
+
+    def begin_wait(self, query, deadline_s):
+        return ScriptedWaiter(self.wait(query, deadline_s=deadline_s))
 
     async def close_branches(self, closing: BranchClosing, *, deadline_s: float) -> Any:
         closed = BranchesClosed(tuple(CloseOutcome.CLOSED for _ in closing.closes))

@@ -382,7 +382,8 @@ async def test_waits_and_checks_have_the_timeouts_of_their_rpcs(front):
     check = pb.ExecuteItem(sequence=4, check_request={"request_id": "r"}, timeout_ms=10**9)
     call = front.stub.Execute()
     await call.write(batch(wait(1), wait(2, timeout_ms=100_000), wait(3, timeout_ms=10**9), check))
-    kinds = [result.WhichOneof("outcome") for result in await finish(call)]
+    results = sorted(await finish(call), key=lambda result: result.sequence)
+    kinds = [result.WhichOneof("outcome") for result in results]
     assert kinds == ["wait_request"] * 3 + ["check_request"]
     assert [called.deadline_s for called in front.node.calls] == [1_305, 1_100, 1_305, 1_030]
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from rendezvous_raft.core.commands import Close, Scope
-    from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, RequestRegistered
+    from rendezvous_raft.core.results import BranchesClosed, RequestRegistered
     from rendezvous_raft.errors import RendezvousError
     from rendezvous_raft.node import calls
     from rendezvous_raft.node.node import NodeStatistics
@@ -47,6 +47,9 @@ _OUTCOMES = {
     WaitOutcome.BLOCKED: types_pb2.WAIT_OUTCOME_BLOCKED,
     WaitOutcome.TIMED_OUT: types_pb2.WAIT_OUTCOME_TIMED_OUT,
 }
+_BLOCKED, _TIMED_OUT = types_pb2.WAIT_OUTCOME_BLOCKED, types_pb2.WAIT_OUTCOME_TIMED_OUT
+_ONE_CLOSED = pb.CloseBranchesResponse(results=[{"closed": True}]).SerializeToString()
+"""Protobuf appends the repeated fields of messages that follow each other."""
 _ROLES = {
     None: admin_pb.ROLE_UNSPECIFIED,
     Role.LEADER: admin_pb.ROLE_LEADER,
@@ -84,26 +87,6 @@ def request_registered(result: RequestRegistered, at: Revision) -> pb.RegisterRe
     )
 
 
-def branch_registered(result: BranchesRegistered, at: Revision) -> pb.RegisterBranchResponse:
-    """Converts the result of RegisterBranch (W2)."""
-    return pb.RegisterBranchResponse(
-        request_id=result.request_id,
-        branch_id=result.branch_ids[0],
-        already_existed=result.already_existed,
-        revision=at,
-    )
-
-
-def branches_registered(result: BranchesRegistered, at: Revision) -> pb.RegisterBranchesResponse:
-    """Converts the result of RegisterBranches (W3)."""
-    return pb.RegisterBranchesResponse(
-        request_id=result.request_id,
-        branch_ids=result.branch_ids,
-        already_existed=result.already_existed,
-        revision=at,
-    )
-
-
 def branch_closed(outcome: CloseOutcome, at: Revision) -> pb.CloseBranchResponse:
     """Converts the outcome of a close that succeeded (W4)."""
     return pb.CloseBranchResponse(
@@ -131,6 +114,9 @@ def branches_closed(
         at: the revision of the answer.
     """
     response = pb.CloseBranchesResponse(revision=at)
+    if not (faults or refused) and closed.outcomes.count(CloseOutcome.CLOSED) == len(closes):
+        response.MergeFromString(_ONE_CLOSED * len(closes))
+        return response
     add, done = response.results.add, enumerate(zip(closes, closed.outcomes, strict=True))
     for index in range(len(closes) + len(faults)):
         if index in faults:
@@ -148,23 +134,22 @@ def branches_closed(
     return response
 
 
-def wait(answer: calls.WaitAnswer) -> pb.WaitRequestResponse:
-    """Converts the answer to a wait (R1, R2)."""
-    response = pb.WaitRequestResponse(
-        outcome=_OUTCOMES[answer.outcome],
-        prevented_inconsistency=answer.prevented,
-        timed_out=answer.outcome is WaitOutcome.TIMED_OUT,
-        revision=answer.revision,
-        known=answer.known,
-        expired=answer.expired,
-    )
+def fill_wait(response: pb.WaitRequestResponse, answer: calls.WaitAnswer) -> None:
+    """Converts the answer to a wait (R1, R2), in place."""
+    response.outcome = outcome = _OUTCOMES[answer.outcome]
+    response.revision, response.known = answer.revision, answer.known
+    if outcome == _TIMED_OUT:
+        response.timed_out = True
+    elif outcome == _BLOCKED:
+        response.prevented_inconsistency = answer.prevented
+    if answer.expired:
+        response.expired = True
     blocked = response.blocked_for
     blocked.seconds, blocked.nanos = divmod(round(answer.blocked_for_s * 1e9), 1_000_000_000)
     if answer.unregistered:
         response.unregistered_branches.extend(answer.unregistered)
     if answer.open_branches:
         response.open_branches.extend(map(_open_branch, answer.open_branches))
-    return response
 
 
 def add_unannounced(

@@ -23,7 +23,6 @@ from rendezvous_raft.tls.identity import ClientRole
 if TYPE_CHECKING:
     from rendezvous_raft.node.calls import BranchClosing
     from rendezvous_raft.node.node import Node
-    from rendezvous_raft.node.writes import Write
     from rendezvous_raft.server.access.control import Access
     from rendezvous_raft.server.api.failures import FailureReporter
     from rendezvous_raft.server.api.rpcs import Behaviour, Call, Context, Method, Rpc
@@ -85,14 +84,16 @@ class Authorizer:
         rule, action, steps = RULES[service][name], f"{service}/{name}", rpc.steps
         if not self._access.is_active:
             return rpc
+        if rule.holds in self._access.quotas.limits:
+            steps = None  # the task of the item holds the quota
         if steps is not None:
-            begin_write = steps.begin
+            read_request = steps.read
 
-            def begin(request: Any, call: Call) -> tuple[Write, Any]:
+            def read(request: Any, call: Call) -> Any:
                 _permit_of(call).admit(rule, action, request)
-                return begin_write(request, call)
+                return read_request(request, call)
 
-            steps = replace(steps, begin=begin)
+            steps = replace(steps, read=read)
         return replace(rpc, method=self._admitted(rpc.method, rule, action), steps=steps)
 
     def certificate_of(self, context: Context) -> bytes:

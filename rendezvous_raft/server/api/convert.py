@@ -49,6 +49,7 @@ from rendezvous_raft.server.api.fields import (
     check_names,
     check_optional_id,
     duration_s,
+    is_id,
 )
 from rendezvous_raft.types import (
     BranchId,
@@ -275,11 +276,18 @@ def branches_closing(
     check_count(len(request.closes), "closes", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
     closes: list[Close] = []
     faults: dict[int, RendezvousError] = {}
+    valid_region = Region("")
     for index, spec in enumerate(request.closes[:]):
         try:
-            if spec.request_id:
-                check_close(spec.request_id, spec.branch_id)
-            closes.append(_close(spec, f"closes[{index}]"))
+            branch_id, region = spec.branch_id, spec.region
+            if request_id := spec.request_id:
+                check_close(request_id, branch_id)
+            # A monitor names the same region in each close, so the first check is enough.
+            if region == valid_region and is_id(branch_id) and not spec.all_regions:
+                closes.append(Close(BranchId(branch_id), valid_region))
+            else:
+                closes.append(_close(spec, f"closes[{index}]"))
+                valid_region = closes[-1].region
         except (InvalidArgument, WrongShard, BranchNotFound) as fault:
             faults[index] = fault
     patience_s = _await_in_write_s(request, limits)

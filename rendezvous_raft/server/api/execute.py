@@ -1,9 +1,11 @@
 """`Execute`, the pipelined form of writes, waits and checks (semantics W7).
 
-Each item of a batch ends on its own. A registration needs no task; other items get one. Results
-leave as soon as they are ready, and all results of one turn of the event loop share a message. If
-the node ends the stream with an error, it first sends the result of every item that it had begun. A
-write without a result therefore did not happen, and its client can send it to another node at once.
+Each item of a batch ends on its own. The registrations that follow each other in a message become
+one write, with one deadline and one update of each metric. Neither they nor the waits need a task.
+Other items get one; a monitor sends all its closes in one item. Results leave as soon as they are
+ready, and all results of one turn of the event loop share a message. If the node ends the stream
+with an error, it first sends the result of every item that it had begun. A write without a result
+therefore did not happen, and its client can send it to another node at once.
 
 The node stops reading a stream that has too many writes in progress, or too many unread results.
 Items that block do not count there, because the item that ends them may come later on the same
@@ -17,40 +19,43 @@ import math
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import hurry as hurry_relays
 from rendezvous_raft.errors import Draining, InvalidArgument, Overloaded, RendezvousError
+from rendezvous_raft.node.calls import WaitAnswer
 from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.access.permits import cut_off
 from rendezvous_raft.server.api.failures import status_of
 from rendezvous_raft.server.api.fields import check_count, duration_s
-from rendezvous_raft.server.api.rpcs import MALFORMED, check_size
+from rendezvous_raft.server.api.rpcs import MALFORMED, Call, WaitSteps, WriteSteps, check_size
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from google.protobuf.message import Message
-
     from rendezvous_raft._proto.rendezvous.v1.types_pb2 import ShardMap
     from rendezvous_raft.errors import Unauthenticated
+    from rendezvous_raft.node.conditions import Waiter
     from rendezvous_raft.node.ports import Clock
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import CallCounters, ServerMetrics
     from rendezvous_raft.protocol.limits import NodeLimits
     from rendezvous_raft.server.api.drain import DrainSignal
     from rendezvous_raft.server.api.failures import FailureReporter
-    from rendezvous_raft.server.api.rpcs import Call, Rpc, Steps
+    from rendezvous_raft.server.api.rpcs import Rpc
 
 RESPONSE_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX // 2
 """Results are split into messages of at most this size. A single result may be larger, and then
 still fits a gRPC message."""
 _ENVELOPE_BYTES = 32
 """What a result and its response add to the response of a method, at most."""
+DEADLINE_SPREAD = 0.01
+"""Registrations share the latest of their deadlines if these differ by at most this part of the
+timeout. A client gives each item the time that it has left, so they are rarely equal."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _Operation:
     kind: str
     """Its field in an item and in a result."""
@@ -58,21 +63,24 @@ class _Operation:
     counters: CallCounters | None
 
 
-@dataclass(slots=True, eq=False)
-class _Item:
-    """An item from its start until it has a result."""
+class _Item(Call):
+    """An item from its start until it has a result. It is the call that its method sees."""
 
-    sequence: int
+    __slots__ = ("asked", "began_s", "blocks", "operation", "place", "request", "weight", "work")
+
+    sequence: int  # pyright: ignore[reportIncompatibleVariableOverride]
     operation: _Operation
     request: Any
+    asked: Any
+    """What the `read` of its steps has returned."""
     weight: int
     """Its branches or closes. The work for it and the size of its result grow with this number, so
     it is what counts against `execute_items_in_flight_max`."""
     blocks: bool
-    may_delay: bool
     began_s: float
-    work: asyncio.Future[Any] | None = None
-    """Its task, or the answer to its write."""
+    work: asyncio.Task[None] | Waiter | Write | None
+    place: int | None
+    """Its place in the write that it shares with others."""
 
 
 @dataclass(slots=True, eq=False)
@@ -133,8 +141,8 @@ class ExecuteMethod:
         self.shards = shards
         self.reporter = reporter
         self.drain = drain
-        self.orphans: set[asyncio.Future[Any]] = set()
-        """Writes that nobody waited for, and whose stream has ended."""
+        self.orphans: set[asyncio.Task[None]] = set()
+        """The tasks of writes that nobody waited for, and whose stream has ended."""
         self.operations: dict[str | None, _Operation] = {}
         self.routed: dict[str, _Operation] = {}
         service = pb.DESCRIPTOR.services_by_name["MetadataService"].full_name
@@ -166,6 +174,12 @@ class ExecuteStream:
         self._running: dict[_Item, None] = {}
         self._by_sequence: dict[int, _Item] = {}
         """The running items. A client that uses a number twice can only cancel the later item."""
+        self._gathered: list[_Item] = []
+        """The registrations that the reader proposes together, before it awaits anything."""
+        self._began_s = 0.0
+        """When the reader began to work on its present items, for their durations."""
+        self._uncounted: dict[tuple[_Operation, float], int] = {}
+        """The items that have succeeded in this turn of the event loop, by when they began."""
         self._finished: list[_Results] = []
         self._weight = 0
         """Of the items that do not block, and of the results that have not left."""
@@ -211,23 +225,21 @@ class ExecuteStream:
         self._invalid = cause
         reader.cancel()
         for item in [item for item in self._running if item.blocks]:
-            if item.work is not None:
-                item.work.cancel()
-            self._forget(item)
+            self._cancel(item)
             self._refuse(item.sequence, cut_off(cause, writes=item.weight > 0))
 
     async def _end(self, reader: asyncio.Task[None]) -> None:
         """Cancels the items, except for those that only the delay has kept from the log."""
-        cancelled: list[asyncio.Future[Any]] = [reader]
-        orphans = self._method.orphans
-        for item in self._running:
-            if item.work is not None and item.may_delay:
-                orphans.add(item.work)
-                item.work.add_done_callback(orphans.discard)
-            elif item.work is not None:
-                cancelled.append(item.work)
-        for work in cancelled:
-            work.cancel()
+        reader.cancel()
+        cancelled, orphans = [reader], self._method.orphans
+        for item in list(self._running):
+            task = item.work if isinstance(item.work, asyncio.Task) else None
+            if not item.may_delay:
+                self._cancel(item)
+                cancelled += [task] if task else []
+            elif task is not None:
+                orphans.add(task)
+                task.add_done_callback(orphans.discard)
         await asyncio.gather(*cancelled, return_exceptions=True)
 
     async def _read(self, batches: AsyncIterator[pb.ExecuteRequest]) -> None:
@@ -241,44 +253,61 @@ class ExecuteStream:
             check_count(len(batch.items), "items", count_max=BRANCHES_PER_CALL_MAX)
             check_count(len(batch.cancelled), "cancelled", count_max=BRANCHES_PER_CALL_MAX)
             for sequence in batch.cancelled:
-                self._cancel(sequence)
+                if (item := self._by_sequence.get(sequence)) is not None:
+                    self._cancel(item)
             if batch.hurry:
                 self._method.hurry()
                 if shards is not None:
                     hurry_relays()
-            timeout_s, refusal = 0.0, None
-            try:
-                timeout_s = duration_s(batch.timeout, "timeout") or math.inf
-            except InvalidArgument as fault:
-                refusal = self._method.reporter.for_client(fault, method="Execute")
-            now_s = self._method.clock.monotonic_s()
-            for item in batch.items:
-                while self._weight >= self._weight_max:
-                    self._room.clear()
-                    await self._room.wait()
-                if refusal is not None:
-                    self._refuse(item.sequence, refusal)
-                    continue
-                operation = self._method.operations.get(item.WhichOneof("operation"))
-                if shards and operation and not shards.is_own(getattr(item, operation.kind)):
-                    operation = self._method.routed[operation.kind]
-                if self._has_new_task and operation is not None and operation.rpc.steps:
-                    self._has_new_task = False
-                    await asyncio.sleep(0)  # writes are proposed in the order of their items
-                self._begin(item, operation, now_s, item.timeout_ms / 1000 or timeout_s)
+            await self._begin_all(batch, shards)
             # Waits that end at once must count before the next batch begins more of them.
             self._has_new_task = False
             await asyncio.sleep(0)
 
-    def _begin(
-        self, message: pb.ExecuteItem, operation: _Operation | None, now_s: float, timeout_s: float
-    ) -> None:
-        sequence = message.sequence
-        if operation is None:
-            self._refuse(sequence, InvalidArgument.for_field("items.operation", "must be given"))
-            return
-        kind = operation.kind
-        request = getattr(message, kind)
+    async def _begin_all(self, batch: pb.ExecuteRequest, shards: ShardView | None) -> None:
+        """Begins the items of one message. Writes are proposed in the order of their items."""
+        method, timeout_s, refusal = self._method, 0.0, None
+        try:
+            timeout_s = duration_s(batch.timeout, "timeout") or math.inf
+        except InvalidArgument as fault:
+            refusal = method.reporter.for_client(fault, method="Execute")
+        now_s, self._began_s = method.clock.monotonic_s(), time.perf_counter()
+        for message in batch.items[:]:
+            while self._weight >= self._weight_max:
+                self._propose_gathered()
+                self._room.clear()
+                await self._room.wait()
+                self._began_s = time.perf_counter()
+            operation = method.operations.get(message.WhichOneof("operation"))
+            if refusal is not None or operation is None:
+                self._refuse(message.sequence, refusal or _without_operation())
+                continue
+            request = getattr(message, operation.kind)
+            if shards and not shards.is_own(request):
+                operation = method.routed[operation.kind]
+            rpc = operation.rpc
+            if self._has_new_task and rpc.steps:
+                self._has_new_task = False
+                self._propose_gathered()
+                await asyncio.sleep(0)
+            deadline_s = now_s + min(message.timeout_ms / 1000 or timeout_s, rpc.duration_max_s)
+            item = self._admit(message, operation, request, deadline_s)
+            if item is None:
+                continue
+            if isinstance(rpc.steps, WaitSteps):
+                self._begin_wait(item, rpc.steps)
+            elif rpc.steps is not None and not item.blocks:
+                self._gather(item, rpc.steps, now_s)
+            else:
+                item.work = asyncio.create_task(self._perform(item))
+                self._has_new_task |= operation.kind not in {"wait_request", "check_request"}
+        self._propose_gathered()
+
+    def _admit(
+        self, message: pb.ExecuteItem, operation: _Operation, request: Any, deadline_s: float
+    ) -> _Item | None:
+        """Counts an item as running. Returns None if the stream refuses it."""
+        sequence, kind, call = message.sequence, operation.kind, self._call
         if kind == "wait_request":
             weight, blocks, may_delay = 0, True, False
         elif kind in {"check_request", "register_request"}:
@@ -290,75 +319,147 @@ class ExecuteStream:
             self._weight += weight
         elif weight and self._blocking_weight >= self._weight_max:
             self._refuse(sequence, _too_many_blocked(self._weight_max))
-            return
+            return None
         else:
             self._blocking_weight += weight
-        deadline_s = now_s + min(timeout_s, operation.rpc.duration_max_s)
-        call = self._call.item(sequence, min(deadline_s, self._call.deadline_s))
-        call.may_delay = may_delay
-        item = _Item(sequence, operation, request, weight, blocks, may_delay, time.perf_counter())
+        deadline_s = min(deadline_s, call.deadline_s)
+        item = _Item(call.context, deadline_s, call.id_source, sequence, call.permit)
+        item.operation, item.request, item.may_delay = operation, request, may_delay
+        item.weight, item.blocks, item.began_s = weight, blocks, self._began_s
+        item.work = item.place = None
         self._running[item] = None
         self._by_sequence[sequence] = item
-        steps = operation.rpc.steps
-        if steps is None or blocks:
-            item.work = asyncio.create_task(self._perform(item, call))
-            self._has_new_task |= kind not in {"wait_request", "check_request"}
-            return
+        return item
+
+    # Registrations
+
+    def _gather(self, item: _Item, steps: WriteSteps, now_s: float) -> None:
         try:
-            write, asked = steps.begin(request, call)
+            item.asked = steps.read(item.request, item)
         except Exception as fault:  # noqa: BLE001  one item's fault never fails the others
             self._fail(item, fault)
-        else:
-            item.work = write.answer
-            write.answer.add_done_callback(partial(self._end_write, item, steps, write, asked))
+            return
+        if self._gathered:
+            first_s = self._gathered[0].deadline_s
+            if abs(item.deadline_s - first_s) > DEADLINE_SPREAD / 2 * (first_s - now_s):
+                self._propose_gathered()
+        self._gathered.append(item)
 
-    async def _perform(self, item: _Item, call: Call) -> None:
+    def _propose_gathered(self) -> None:
+        if not self._gathered:
+            return
+        items, self._gathered, start = self._gathered, [], 0
+        steps = cast("WriteSteps", items[0].operation.rpc.steps)  # only their `read` differs
+        deadline_s = max([item.deadline_s for item in items])
         try:
-            response = await item.operation.rpc.method(item.request, call)
+            for write in steps.begin([item.asked for item in items], deadline_s):
+                if isinstance(write, RendezvousError):
+                    self._fail(items[start], write)
+                    start += 1
+                    continue
+                own = items[start : start + write.count]
+                start += write.count
+                for place, item in enumerate(own):
+                    item.work, item.place = write, place
+                write.answer.add_done_callback(partial(self._end_write, own, steps, write))
+        except Exception as fault:  # noqa: BLE001  a bug must not leave items without a result
+            for item in items[start:]:
+                self._fail(item, fault)
+
+    def _end_write(self, items: list[_Item], steps: WriteSteps, write: Write, _: object) -> None:
+        try:
+            outcomes, respond = write.end(), steps.responder()
+        except Exception as fault:  # noqa: BLE001
+            for item in items:
+                self._fail(item, fault)
+            return
+        for item, outcome in zip(items, outcomes, strict=True):
+            if isinstance(outcome, RendezvousError):
+                self._fail(item, outcome)
+            elif outcome is None:
+                item.work = None
+                self._cancel(item)
+            else:
+                self._succeed(item, respond, item.asked, outcome.result, outcome.revision)
+
+    # Waits
+
+    def _begin_wait(self, item: _Item, steps: WaitSteps) -> None:
+        try:
+            item.asked = steps.read(item.request, item)
+            begun = steps.begin(item.asked, item.deadline_s)
+        except Exception as fault:  # noqa: BLE001
+            self._fail(item, fault)
+            return
+        if isinstance(begun, WaitAnswer):
+            self._end_wait(item, steps, begun)
+        else:
+            item.work, begun.on_end = begun, partial(self._end_wait, item, steps)
+
+    def _end_wait(self, item: _Item, steps: WaitSteps, outcome: WaitAnswer | Exception) -> None:
+        if isinstance(outcome, Exception):
+            self._fail(item, outcome)
+        else:
+            self._succeed(item, steps.respond, item.asked, outcome)
+
+    # Other items
+
+    async def _perform(self, item: _Item) -> None:
+        try:
+            response = await item.operation.rpc.method(item.request, item)
             if item.operation.kind == "check_request":
                 check_size(response, room_bytes=_ENVELOPE_BYTES)
-        except asyncio.CancelledError:
-            _count(item, "CANCELLED")
-            raise
         except Exception as fault:  # noqa: BLE001
             self._fail(item, fault)
         else:
-            self._succeed(item, response)
+            self._succeed(item, type(response).CopyFrom, response)
 
-    def _end_write(self, item: _Item, steps: Steps, write: Write, asked: Any, _: object) -> None:
+    # Results
+
+    def _succeed(self, item: _Item, fill: Callable[..., object], *arguments: object) -> None:
+        """Ends an item with the response that `fill` makes in place."""
+        if item not in self._running:
+            return
+        if not self._uncounted:
+            asyncio.get_running_loop().call_soon(self._count_successes)
+        results = self._open_results()
+        result = results.add(sequence=item.sequence)
         try:
-            result, at = write.end()
-            response = steps.respond(asked, result, at)
-        except asyncio.CancelledError:
-            _count(item, "CANCELLED")
+            fill(getattr(result, item.operation.kind), *arguments)
         except Exception as fault:  # noqa: BLE001
+            del results[-1]
             self._fail(item, fault)
-        else:
-            self._succeed(item, response)
+            return
+        self._forget(item)
+        self._finish(result, item.weight or 1)
+        alike = item.operation, item.began_s
+        self._uncounted[alike] = self._uncounted.get(alike, 0) + 1
 
-    def _succeed(self, item: _Item, response: Message) -> None:
-        _count(item, "OK")
-        if self._forget(item):
-            self._finish(item.sequence, item.operation.kind, response, item.weight or 1)
+    def _count_successes(self) -> None:
+        for (operation, began_s), count in self._uncounted.items():
+            _count(operation, began_s, "OK", count)
+        self._uncounted.clear()
 
     def _fail(self, item: _Item, fault: Exception) -> None:
         reporter = self._method.reporter
         error = reporter.for_client(fault, method=f"Execute/{item.operation.kind}")
-        _count(item, status_of(error).name)
-        if self._forget(item):
-            failure = reporter.failure(error, item.request)
-            self._finish(item.sequence, "failure", failure, item.weight or 1)
-
-    def _cancel(self, sequence: int) -> None:
-        item = self._by_sequence.get(sequence)
-        if item is not None and item.work is not None:
-            item.work.cancel()
+        if item in self._running:
             self._forget(item)
+            _count(item.operation, item.began_s, status_of(error).name)
+            self._refuse(item.sequence, error, item.request, item.weight or 1)
 
-    def _forget(self, item: _Item) -> bool:
-        """Notes that an item no longer runs. Returns False if that was known."""
+    def _cancel(self, item: _Item) -> None:
+        """Ends an item without a result, unless it has ended."""
         if item not in self._running:
-            return False
+            return
+        if item.work is not None and item.place is not None:
+            cast("Write", item.work).give_up(item.place)
+        elif item.work is not None:
+            cast("asyncio.Task[None] | Waiter", item.work).cancel()
+        self._forget(item)
+        _count(item.operation, item.began_s, "CANCELLED")
+
+    def _forget(self, item: _Item) -> None:
         del self._running[item]
         item.work = None
         if self._by_sequence.get(item.sequence) is item:
@@ -367,22 +468,29 @@ class ExecuteStream:
             self._blocking_weight -= item.weight
         else:
             self._weight -= item.weight
-        return True
 
-    def _refuse(self, sequence: int, error: RendezvousError) -> None:
-        self._finish(sequence, "failure", self._method.reporter.failure(error), 1)
+    def _refuse(
+        self, sequence: int, error: RendezvousError, request: object = None, weight: int = 1
+    ) -> None:
+        failure = self._method.reporter.failure(error, request)
+        self._finish(self._open_results().add(sequence=sequence, failure=failure), weight)
 
-    def _finish(self, sequence: int, field: str, outcome: Message, weight: int) -> None:
-        """Adds a result to the last response, or to a new one if that is full."""
-        finished, size_bytes = self._finished, outcome.ByteSize() + _ENVELOPE_BYTES
-        if not finished or finished[-1].size_bytes + size_bytes > RESPONSE_BYTES_MAX:
-            finished.append(_Results(pb.ExecuteResponse()))
+    def _open_results(self) -> Any:
+        """Returns the results of the last response. Call `_finish` after adding one."""
+        if not self._finished:
+            self._finished.append(_Results(pb.ExecuteResponse()))
             self._wake.set()
-        results = finished[-1]
-        add: Callable[..., object] = results.response.results.add
-        add(sequence=sequence, **{field: outcome})
-        results.size_bytes += size_bytes
-        results.weight += weight
+        return self._finished[-1].response.results
+
+    def _finish(self, result: pb.ExecuteResult, weight: int) -> None:
+        """Counts the newest result. Moves it to a new response if the last one is full."""
+        last, size_bytes = self._finished[-1], result.ByteSize() + _ENVELOPE_BYTES
+        if last.size_bytes and last.size_bytes + size_bytes > RESPONSE_BYTES_MAX:
+            self._finished.append(_Results(pb.ExecuteResponse(results=[result])))
+            del last.response.results[-1]
+            last = self._finished[-1]
+        last.size_bytes += size_bytes
+        last.weight += weight
         self._weight += weight
 
     async def _send_finished(self) -> None:
@@ -398,16 +506,20 @@ class ExecuteStream:
             self._room.set()
 
 
-def _count(item: _Item, status: str) -> None:
-    if (counters := item.operation.counters) is not None:
-        counters.handled(status)
-        counters.seconds.observe(time.perf_counter() - item.began_s)
+def _count(operation: _Operation, began_s: float, status: str, count: int = 1) -> None:
+    if (counters := operation.counters) is not None:
+        counters.handled(status, count)
+        counters.seconds.record(time.perf_counter() - began_s, count)
 
 
 def _weight_of(kind: str, request: Any) -> int:
     if kind == "register_branches":
         return len(request.branches) or 1
     return (len(request.closes) or 1) if kind == "close_branches" else 1
+
+
+def _without_operation() -> InvalidArgument:
+    return InvalidArgument.for_field("items.operation", "must be given")
 
 
 def _too_many_blocked(weight_max: int) -> Overloaded:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.duration_pb2 import Duration
 
-_ID = re.compile(f"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
+is_id = re.compile(f"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]").search  # exactly the Unicode category Cc
 _DURATION_SECONDS_MAX = 315_576_000_000  # what a protobuf Duration may hold: 10,000 years
 _NANOS = 1_000_000_000
@@ -35,7 +35,7 @@ def check_id(text: str, field: str, parent: str = "") -> str:
     Raises:
         InvalidArgument: it is empty or too long, or has a character outside the alphabet of ids.
     """
-    if _ID(text):
+    if is_id(text):
         return text
     field = _path(parent, field)
     if not text:
@@ -61,7 +61,9 @@ def check_ids(texts: Iterable[str], field: str, *, count_max: int) -> tuple[str,
     Raises:
         InvalidArgument: there are too many, or one is invalid; the error has its index.
     """
-    ids = dict.fromkeys(check_id(text, f"{field}[{index}]") for index, text in enumerate(texts))
+    ids: dict[str, None] = {}
+    for index, text in enumerate(texts):
+        ids[text if is_id(text) else check_id(text, f"{field}[{index}]")] = None
     check_count(len(ids), field, count_max=count_max)
     return tuple(ids)
 

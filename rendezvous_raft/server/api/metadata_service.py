@@ -17,12 +17,13 @@ from rendezvous_raft.server.api import answers, convert
 from rendezvous_raft.server.api.authorization import close_as_permitted
 from rendezvous_raft.server.api.execute import ExecuteMethod
 from rendezvous_raft.server.api.forwarding import accept_batches
-from rendezvous_raft.server.api.registrations import Registrations
-from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc
+from rendezvous_raft.server.api.registrations import Registrations, Responses
+from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, WaitSteps
 from rendezvous_raft.types import BranchId, Revision
 
 if TYPE_CHECKING:
     from rendezvous_raft.errors import RendezvousError
+    from rendezvous_raft.node.calls import WaitAnswer, WaitQuery
     from rendezvous_raft.node.node import Node
     from rendezvous_raft.observability.metrics import ServerMetrics
     from rendezvous_raft.server.api.authorization import Authorizer
@@ -70,6 +71,7 @@ def rpcs(
         routing: forwards the calls for other shards. None: the node refuses them.
     """
     one, several = Registrations(node).steps() if service is None else (None, None)
+    wait = MetadataService(node).wait_steps() if service is None else None
     service = service or MetadataService(node)
     call_s = node.limits.call_timeout_ms_max / 1000
     wait_s = node.limits.wait_timeout_ms_max / 1000 + WAIT_MARGIN_S
@@ -79,7 +81,7 @@ def rpcs(
         "RegisterBranches": Rpc(service.register_branches, call_s, steps=several),
         "CloseBranch": Rpc(service.close_branch, call_s),
         "CloseBranches": Rpc(service.close_branches, call_s),
-        "WaitRequest": Rpc(service.wait_request, wait_s),
+        "WaitRequest": Rpc(service.wait_request, wait_s, steps=wait),
         "CheckRequest": Rpc(service.check_request, call_s),
     }
     methods = {
@@ -159,7 +161,7 @@ class MetadataService:
         """Registers a branch, and its request if that is unknown (W2)."""
         registration = self._registrations.read_one(request, call)
         result, at = await self._node.register_branches(registration, deadline_s=call.deadline_s)
-        return self._registrations.answer_one(registration, result, at)
+        return Responses(self._node).fill(pb.RegisterBranchResponse(), registration, result, at)
 
     async def register_branches(
         self, request: pb.RegisterBranchesRequest, call: Call
@@ -167,7 +169,7 @@ class MetadataService:
         """Registers several branches of one request, all or none (W3)."""
         registration = self._registrations.read_several(request, call)
         result, at = await self._node.register_branches(registration, deadline_s=call.deadline_s)
-        return self._registrations.answer_several(registration, result, at)
+        return Responses(self._node).fill(pb.RegisterBranchesResponse(), registration, result, at)
 
     async def close_branch(
         self, request: pb.CloseBranchRequest, call: Call
@@ -210,11 +212,25 @@ class MetadataService:
         self, request: pb.WaitRequestRequest, call: Call
     ) -> pb.WaitRequestResponse:
         """Blocks until no branch of the scope is open, or the timeout expires (R1 to R7)."""
-        query = convert.wait_query(request, self._node.limits)
-        answer = await self._node.wait(query, deadline_s=call.deadline_s)
-        response = answers.wait(answer)
-        answers.add_unannounced(response, self._node.names.of_wait(query.request_id, query.scope))
-        return self._identified(response, query.request_id)
+        query, response = self._read_wait(request, call), pb.WaitRequestResponse()
+        self._fill_wait(response, query, await self._node.wait(query, deadline_s=call.deadline_s))
+        return response
+
+    def wait_steps(self) -> WaitSteps:
+        """Returns the steps of `wait_request`."""
+        return WaitSteps(self._read_wait, self._node.begin_wait, self._fill_wait)
+
+    def _read_wait(self, request: pb.WaitRequestRequest, _call: Call) -> WaitQuery:
+        return convert.wait_query(request, self._node.limits)
+
+    def _fill_wait(
+        self, response: pb.WaitRequestResponse, query: WaitQuery, answer: WaitAnswer
+    ) -> None:
+        node = self._node
+        answers.fill_wait(response, answer)
+        if unannounced := node.names.of_wait(query.request_id, query.scope):
+            answers.add_unannounced(response, unannounced)
+        response.cluster_identity = node.shards.identity_for(query.request_id)
 
     async def check_request(
         self, request: pb.CheckRequestRequest, call: Call

@@ -1,49 +1,42 @@
 """What `RegisterBranch` and `RegisterBranches` do before and after their write.
 
-A unary call awaits the write between these steps. `Execute` takes them without a task.
+A unary call awaits the write between these steps. `Execute` takes them for a whole message at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from dataclasses import replace
+from operator import attrgetter
+from typing import TYPE_CHECKING, TypeVar
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core.past import split_branch_id
 from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers, convert
 from rendezvous_raft.server.api.authorization import writer_of
-from rendezvous_raft.server.api.rpcs import Call, Steps
+from rendezvous_raft.server.api.rpcs import Call, WriteSteps
 
 if TYPE_CHECKING:
     from rendezvous_raft.core.results import BranchesRegistered
-    from rendezvous_raft.node.calls import BranchRegistration
+    from rendezvous_raft.node.calls import BranchRegistration, UnannouncedName
     from rendezvous_raft.node.node import Node
-    from rendezvous_raft.node.writes import Write
     from rendezvous_raft.types import Revision
 
 ResponseT = TypeVar("ResponseT", pb.RegisterBranchResponse, pb.RegisterBranchesResponse)
+_names_of = attrgetter("service", "regions", "monitored")
 
 
 class Registrations:
-    """Converts the requests and the responses of both methods."""
+    """Converts the requests of both methods."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
-    def steps(self) -> tuple[Steps, Steps]:
+    def steps(self) -> tuple[WriteSteps, WriteSteps]:
         """Returns the steps of `RegisterBranch`, and those of `RegisterBranches`."""
-        return (
-            Steps(partial(self._begin, self.read_one), self.answer_one),
-            Steps(partial(self._begin, self.read_several), self.answer_several),
-        )
-
-    def _begin(
-        self, read: Callable[[Any, Call], BranchRegistration], request: Any, call: Call
-    ) -> tuple[Write, BranchRegistration]:
-        registration = read(request, call)
-        return self._node.begin_registration(registration, call.deadline_s), registration
+        node = self._node
+        one = WriteSteps(self.read_one, node.begin_registrations, lambda: Responses(node).fill)
+        return one, replace(one, read=self.read_several)
 
     def read_one(self, request: pb.RegisterBranchRequest, call: Call) -> BranchRegistration:
         """Validates the registration of one branch (W2)."""
@@ -65,25 +58,39 @@ class Registrations:
             caller=writer_of(call),
         )
 
-    def answer_one(
-        self, registration: BranchRegistration, result: BranchesRegistered, at: Revision
-    ) -> pb.RegisterBranchResponse:
-        """Returns the response of `RegisterBranch`."""
-        return self._completed(answers.branch_registered(result, at), registration)
 
-    def answer_several(
-        self, registration: BranchRegistration, result: BranchesRegistered, at: Revision
-    ) -> pb.RegisterBranchesResponse:
-        """Returns the response of `RegisterBranches`."""
-        return self._completed(answers.branches_registered(result, at), registration)
+class Responses:
+    """Makes the responses to registrations that end together. Use it before any `await`."""
 
-    def _completed(self, response: ResponseT, registration: BranchRegistration) -> ResponseT:
-        """Adds the cluster, and what hints at a mistyped name or a wrong clock (N3, T4.1)."""
-        node = self._node
-        answers.add_unannounced(response, node.names.of_branches(registration.branches))
-        _, written_ms = split_branch_id(registration.branches[0].branch_id)
-        now_ms = node.clock.wall_ms()
-        if written_ms and abs(now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
-            response.node_time.FromMilliseconds(now_ms)
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._now_ms = node.clock.wall_ms()
+        self._unannounced: dict[tuple[object, ...], tuple[UnannouncedName, ...]] = {}
+        """By the names of the branches. Most registrations have the same."""
+
+    def fill(
+        self,
+        response: ResponseT,
+        registration: BranchRegistration,
+        result: BranchesRegistered,
+        at: Revision,
+    ) -> ResponseT:
+        """Fills in the result, and what hints at a mistyped name or a wrong clock (N3, T4.1)."""
+        node, branches = self._node, registration.branches
+        response.request_id, response.revision = result.request_id, at
+        if isinstance(response, pb.RegisterBranchResponse):
+            response.branch_id = result.branch_ids[0]
+        else:
+            response.branch_ids.extend(result.branch_ids)
+        if result.already_existed:
+            response.already_existed = True
+        names = tuple(map(_names_of, branches))
+        if (unannounced := self._unannounced.get(names)) is None:
+            unannounced = self._unannounced[names] = node.names.of_branches(branches)
+        if unannounced:
+            answers.add_unannounced(response, unannounced)
+        _, written_ms = split_branch_id(branches[0].branch_id)
+        if written_ms and abs(self._now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
+            response.node_time.FromMilliseconds(self._now_ms)
         response.cluster_identity = node.shards.identity_for(registration.request_id)
         return response

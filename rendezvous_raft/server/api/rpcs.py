@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
+    from rendezvous_raft.node.calls import WaitAnswer, WaitQuery
+    from rendezvous_raft.node.conditions import Waiter
     from rendezvous_raft.node.ports import Clock, IdSource
     from rendezvous_raft.node.writes import Write
     from rendezvous_raft.observability.metrics import ServerMetrics
@@ -53,13 +55,26 @@ MALFORMED = object()
 
 
 @dataclass(frozen=True, slots=True)
-class Steps:
-    """What a method does before and after its write. Neither step blocks."""
+class WriteSteps:
+    """What a method does before and after its write, for many requests at once. No step blocks."""
 
-    begin: Callable[[Any, Call], tuple[Write, Any]]
-    """Takes the request. Returns the write, and what `respond` needs to know of the request."""
-    respond: Callable[[Any, Any, Revision], Message]
-    """Takes that, the result of the write, and its revision."""
+    read: Callable[[Any, Call], Any]
+    """Validates a request, and returns what it asks for."""
+    begin: Callable[[Sequence[Any], float], Iterator[Write | RendezvousError]]
+    """Takes what several requests ask for, and their deadline. Yields like `Writes.begin_all`."""
+    responder: Callable[[], Callable[[Any, Any, Any, Revision], object]]
+    """Returns a function that fills a response from what was asked for, the result and its
+    revision. Use the function before any `await`."""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitSteps:
+    """The steps of a wait. None of them blocks."""
+
+    read: Callable[[Any, Call], WaitQuery]
+    begin: Callable[[WaitQuery, float], WaitAnswer | Waiter]
+    respond: Callable[[Any, WaitQuery, WaitAnswer], None]
+    """Fills the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +86,8 @@ class Rpc:
     """Longest time that a call may take, whatever deadline its client sets."""
     parse: Callable[[bytes], Message] | None = None
     """Reads a request that has several layouts. Raises `DecodeError`."""
-    steps: Steps | None = None
-    """The same method without a task, for a request that does not wait for a registration."""
+    steps: WriteSteps | WaitSteps | None = None
+    """The same method without a task. A write that waits for a registration needs `method`."""
 
 
 Guard: TypeAlias = Callable[[Rpc, str, str, Callable[[Method], Method] | None], Rpc]
@@ -184,7 +199,7 @@ class RpcHandlers:
                     status = status_of(error).name
                 finally:
                     handled(status)
-                    seconds.observe(time.perf_counter() - began_s)
+                    seconds.record(time.perf_counter() - began_s)
             if not aborts:
                 return error
             metadata = reporter.trailing_metadata(error, request)
@@ -239,7 +254,7 @@ def check_size(message: Message, *, room_bytes: int = 0) -> None:
 class Call:
     """One call, as a service method sees it."""
 
-    __slots__ = ("_sequence", "context", "deadline_s", "id_source", "may_delay", "permit")
+    __slots__ = ("context", "deadline_s", "id_source", "may_delay", "permit", "sequence")
 
     def __init__(
         self,
@@ -253,7 +268,7 @@ class Call:
         self.permit = permit
         """Who calls. None while the node has no access control."""
         self.id_source = ids
-        self._sequence = sequence
+        self.sequence = sequence
         self.deadline_s = deadline_s
         """Absolute, in seconds of the node's monotonic clock."""
         self.may_delay = False
@@ -269,7 +284,7 @@ class Call:
 
     def ids(self, method: str) -> CallIds:
         """Returns the source of the ids that the client left empty in a call of this method."""
-        place = method if self._sequence is None else f"{method} {self._sequence}"
+        place = method if self.sequence is None else f"{method} {self.sequence}"
         return CallIds(self.id_source, self.idempotency_key, place)
 
     def idempotency_key(self) -> str | None:

@@ -1,0 +1,229 @@
+"""The items of one message share a write, and still end on their own. The engine is real."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from types import SimpleNamespace
+
+import pytest
+import structlog
+from node_bench import Book
+
+from chaos.benches.fake_clock import LoopClock
+from chaos.benches.virtual_time import advance, settle
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.node.node import Node
+from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
+from rendezvous_raft.replication.local import LocalReplicator
+from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.server.api.drain import DrainSignal
+from rendezvous_raft.server.api.failures import FailureReporter
+from rendezvous_raft.server.api.metadata_service import rpcs
+from rendezvous_raft.server.api.rpcs import Call
+
+
+class Stream:
+    """A stream to a node whose engine keeps all proposals in its queue until `commit`."""
+
+    def __init__(self, **settings):
+        limits, clock, ids = NodeLimits(**settings), LoopClock(), RandomIds()
+        member = MemberConfig("n1", "eu", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
+        self.engine = LocalReplicator(member, machine=STORE, limits=limits, clock=clock)
+        self.book, self.registry, self.results = Book(), MetricsRegistry(), {}
+        self.node = Node(
+            name="n1",
+            region="eu",
+            replicator=self.engine,
+            clock=clock,
+            ids=ids,
+            limits=limits,
+            observer=self.book,
+        )
+        self._batches = asyncio.Queue()
+        methods = rpcs(
+            self.node,
+            reporter=FailureReporter(status=self.node.status, logger=structlog.get_logger()),
+            drain=DrainSignal(),
+            metrics=ServerMetrics(self.registry, version="1", python="3"),
+        )
+        call = Call(SimpleNamespace(write=self._write, invocation_metadata=tuple), math.inf, ids)
+        self._serving = asyncio.create_task(methods["Execute"].method(self._read(), call))
+
+    async def _read(self):
+        while True:
+            yield await self._batches.get()
+
+    async def _write(self, response):
+        self.results |= {result.sequence: result for result in response.results}
+
+    async def send(self, *items, **fields):
+        self._batches.put_nowait(pb.ExecuteRequest(items=items, **fields))
+        await settle()
+
+    async def commit(self):
+        await self.engine.open()
+        await advance(0.2)
+
+    async def end(self):
+        self._serving.cancel()
+        await asyncio.gather(self._serving, return_exceptions=True)
+
+    @property
+    def queued(self):
+        return [proposal.count for proposal in self.engine._commits._waiting]
+
+    @property
+    def registered(self):
+        return [int(branch_id[1:]) for branch_id in self.engine.state.state.branches]
+
+    @property
+    def codes(self):
+        return {sequence: result.failure.code for sequence, result in self.results.items()}
+
+    def handled(self, method, code):
+        labels = {"grpc_service": "rendezvous.v1.MetadataService", "grpc_method": method}
+        name = "rendezvous_grpc_server_handled_total"
+        return self.registry._registry.get_sample_value(name, {**labels, "grpc_code": code})
+
+
+@pytest.fixture
+async def stream(request):
+    stream = Stream(**getattr(request, "param", {}))
+    yield stream
+    await stream.end()
+    await stream.commit()
+    commits, admission = stream.engine._commits, stream.node._admission
+    assert (len(commits), commits._queued, commits._bytes) == (0, 0, 0)
+    assert (admission.proposals, admission.waits, stream.node._waits._alarms._by_ms) == (0, 0, {})
+    await stream.node.close()
+
+
+def limited(**limits):
+    return pytest.mark.parametrize("stream", [limits], indirect=True)
+
+
+def registration(sequence, branch=None, **fields):
+    spec = {"branch_id": f"b{sequence}", "service": "post", "regions": ["eu"], **(branch or {})}
+    request = {"request_id": f"r{sequence}", "branch": spec}
+    return pb.ExecuteItem(sequence=sequence, register_branch=request, **fields)
+
+
+def wait(sequence, number, seconds=5):
+    request = {"request_id": f"r{number}", "min_revision": 1, "timeout": {"seconds": seconds}}
+    return pb.ExecuteItem(sequence=sequence, wait_request=request)
+
+
+async def test_a_message_is_one_proposal_and_each_item_is_counted(stream):
+    # semantics: W7
+    await stream.send(*(registration(i, timeout_ms=10_000 - i) for i in range(40)))
+    assert stream.queued == [40]
+    assert stream.node.statistics().proposals_in_flight == 40
+    await stream.commit()
+    answers = [stream.results[i].register_branch for i in range(40)]
+    assert [(one.branch_id, one.revision) for one in answers] == [
+        (f"b{i}", i + 1) for i in range(40)
+    ]
+    assert stream.book.proposals == ["applied"] * 40
+    assert stream.handled("RegisterBranch", "OK") == 40
+
+
+async def test_a_bad_item_fails_none_of_its_neighbours(stream):
+    # semantics: W7.1
+    regions = [f"region-{i}" for i in range(128)]
+    branches = [{"branch_id": f"x{i}", "service": "s", "regions": regions} for i in range(999)]
+    await stream.send(
+        registration(1),
+        registration(2, {"service": ""}),
+        registration(3, {"branch_id": "b1"}),
+        pb.ExecuteItem(sequence=4, register_branches={"request_id": "r", "branches": branches}),
+        registration(5),
+    )
+    await stream.commit()
+    assert stream.codes == {1: "", 2: "invalid", 3: "conflict", 4: "limit", 5: ""}
+    assert stream.registered == [1, 5]
+    assert sorted(stream.book.proposals) == ["applied", "applied", "rejected"]
+
+
+@limited(proposals_in_flight_max=3)
+async def test_the_limit_of_the_node_refuses_only_what_is_beyond_it(stream):
+    await stream.send(*map(registration, range(5)))
+    await stream.commit()
+    assert stream.codes == {0: "", 1: "", 2: "", 3: "overloaded", 4: "overloaded"}
+    assert stream.book.limits == ["proposals_in_flight_max"] * 2
+
+
+@limited(entry_commands_max=4, entry_bytes_max=1_024)
+async def test_no_proposal_is_larger_than_an_entry(stream):
+    large = [registration(i, {"locator": b"x" * 400}) for i in (5, 6, 7)]
+    await stream.send(*map(registration, range(5)), *large)
+    assert stream.queued == [4, 3, 1]
+    await stream.commit()
+    assert stream.registered == list(range(8))
+    assert stream.engine.status().commit_index == 3
+
+
+async def test_a_cancelled_item_is_left_out_and_the_others_keep_their_results(stream):
+    # semantics: G7, W7.3
+    await stream.send(*map(registration, range(4)))
+    await stream.send(cancelled=[0, 2, 2])
+    assert stream.node.statistics().proposals_in_flight == 2
+    await stream.commit()
+    assert stream.registered == [1, 3]
+    assert {i: one.register_branch.branch_id for i, one in stream.results.items()} == {
+        1: "b1",
+        3: "b3",
+    }
+    assert stream.book.proposals == ["cancelled", "cancelled", "applied", "applied"]
+    assert stream.handled("RegisterBranch", "CANCELLED") == 2
+
+
+async def test_only_the_items_that_nobody_waits_for_outlive_their_stream(stream):
+    # semantics: G7, W8.3
+    await stream.send(*(registration(i, may_delay=i % 2 == 1) for i in range(4)))
+    await stream.end()
+    await stream.commit()
+    assert stream.registered == [1, 3]
+
+
+async def test_each_item_keeps_its_own_timeout(stream):
+    # semantics: W7.2, G6
+    await stream.send(registration(1, timeout_ms=9_000), registration(2, timeout_ms=1_000))
+    await advance(1.2)
+    assert stream.codes == {2: "not_ready"}
+    assert stream.results[2].failure.definite
+    await stream.commit()
+    assert stream.registered == [1]
+
+
+async def test_waits_have_no_task_and_share_a_timer(stream):
+    # semantics: W7.2, R1, R2, G7
+    await stream.commit()
+    await stream.send(registration(1), registration(2))
+    await advance(0.2)
+    tasks = len(asyncio.all_tasks())
+    await stream.send(wait(11, 1), wait(12, 2), wait(13, 2), wait(14, 3))
+    assert len(asyncio.all_tasks()) == tasks
+    assert (len(stream.node._waits), len(stream.node._waits._alarms._by_ms)) == (3, 1)
+    assert stream.codes[14] == "request_not_found"
+    close = {"closes": [{"branch_id": "b1", "region": "eu"}]}
+    await stream.send(pb.ExecuteItem(sequence=20, close_branches=close), cancelled=[13])
+    await advance(0.2)
+    assert stream.results[11].wait_request.prevented_inconsistency
+    assert 12 not in stream.results
+    await advance(5)
+    assert stream.results[12].wait_request.timed_out
+    assert 13 not in stream.results
+    assert stream.handled("WaitRequest", "OK") == 2
+
+
+async def test_a_wait_for_a_later_revision_catches_up_or_is_cancelled(stream):
+    # semantics: G3.2, G7
+    await stream.send(wait(11, 1), wait(12, 1), registration(1))
+    await stream.send(cancelled=[12])
+    assert (stream.results, stream.node._admission.waits) == ({}, 1)
+    await stream.commit()
+    assert len(stream.node._waits) == 1
