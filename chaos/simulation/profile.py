@@ -94,6 +94,8 @@ class Profile:
     """Whether clients call the node, which adds waits and subscriptions, instead of the engine."""
     expires: bool = False
     """Whether some requests expire, revive and are looked up (`versions.py`)."""
+    batches: bool = False
+    """Whether a write shares its proposal with commands that their callers give up."""
     old_members: int = 0
     """Number of founders that begin with an older version, and are upgraded during the run."""
     regions: tuple[str, ...] = ("eu",)
@@ -192,7 +194,7 @@ def _with_accidents(profile: Profile, rng: random.Random) -> Profile:
 
 
 def with_versions(profile: Profile, rng: random.Random) -> Profile:
-    """Adds expiry to a profile, and old members to half of those whose members do not change."""
+    """Adds expiry and batches, and old members to half of the profiles whose members stay."""
     is_stable = not profile.spares and not {*profile.faults} & {*IDENTITY_FAULTS}
     old_members = rng.randint(1, profile.nodes) if is_stable and rng.random() < 0.5 else 0
-    return replace(profile, expires=True, old_members=old_members)
+    return replace(profile, expires=True, batches=True, old_members=old_members)

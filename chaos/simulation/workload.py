@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 from chaos.simulation.host import Host
 from chaos.simulation.judge import Judge
@@ -19,6 +19,7 @@ from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.trace import Trace
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import (
+    Barrier,
     Close,
     CloseBranches,
     Command,
@@ -190,7 +191,19 @@ class Clients:
         async def propose() -> Applied:
             deadline_s = loop.time() + timeout_s
             may_delay = tried.command.command_id[-1] % 4 == 0
-            return await engine.propose(tried.command, deadline_s=deadline_s, may_delay=may_delay)
+            command = tried.command
+            if not self._profile.batches:
+                return await engine.propose(command, deadline_s=deadline_s, may_delay=may_delay)
+            unsent, late = (Barrier(CommandId(b"w%06d" % self.new_id())) for _ in range(2))
+            submitted = engine.submit(
+                (unsent, late, command), deadline_s=deadline_s, may_delay=may_delay
+            )
+            submitted.withdraw(0)
+            self._judge.refuse(unsent)
+            # By then it may be in the queue, in flight, or back from a leader that has resigned.
+            loop.call_later(self._rng.random() ** 4 * timeout_s, submitted.withdraw, 1)
+            _, _, applied = await submitted.answer
+            return cast("Applied", applied)
 
         self._call(host, propose, timeout_s, lambda task: self._written(tried, home, host, task))
 

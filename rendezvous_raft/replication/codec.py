@@ -236,7 +236,7 @@ def _decode_branch(fields: tuple[Any, ...]) -> NewBranch:
 def _decode_close(fields: tuple[Any, ...]) -> Close:
     branch_id, region, all_regions = fields
     if str is type(branch_id) is type(region) and type(all_regions) is bool:
-        return Close(branch_id, region, all_regions)
+        return Close(*fields)
     return Close(_text(branch_id), _text(region), _flag(all_regions))  # raises
 
 

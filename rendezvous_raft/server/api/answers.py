@@ -48,7 +48,7 @@ _OUTCOMES = {
     WaitOutcome.TIMED_OUT: types_pb2.WAIT_OUTCOME_TIMED_OUT,
 }
 _BLOCKED, _TIMED_OUT = types_pb2.WAIT_OUTCOME_BLOCKED, types_pb2.WAIT_OUTCOME_TIMED_OUT
-_ONE_CLOSED = pb.CloseBranchesResponse(results=[{"closed": True}]).SerializeToString()
+_ONE_CLOSED = pb.CloseBranchesResponse(results=[pb.CloseResult(closed=True)]).SerializeToString()
 """Protobuf appends the repeated fields of messages that follow each other."""
 _ROLES = {
     None: admin_pb.ROLE_UNSPECIFIED,
