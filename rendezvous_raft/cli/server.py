@@ -22,11 +22,14 @@ from rendezvous_raft.cli.session import (
     examples,
     fail,
     output_options,
+    reported,
     session_of,
 )
 from rendezvous_raft.cli.settings import (
+    SettingsCommand,
     config_option,
     load,
+    log_options,
     print_settings,
     setting_option,
     show_config_option,
@@ -42,9 +45,7 @@ _PR_SET_PDEATHSIG = 1
 
 _MEMBER_OPTIONS = (
     setting_option(
-        "--http-address",
-        metavar="HOST:PORT",
-        help="Serve health checks, metrics and status here.  [default: 127.0.0.1:7601]",
+        "--http-address", metavar="HOST:PORT", help="Serve health checks, metrics and status here."
     ),
     setting_option(
         "--raft-address", metavar="HOST:PORT", help="Listen here for the other members."
@@ -52,19 +53,9 @@ _MEMBER_OPTIONS = (
     setting_option(
         "--join/--no-join",
         default=None,
-        help="Join an existing cluster, to which `rendezvous cluster add` adds this node."
-        "  [default: no-join]",
+        help="Join an existing cluster, to which `rendezvous cluster add` adds this node.",
     ),
-    setting_option(
-        "--log-level",
-        type=click.Choice(["debug", "info", "warning", "error"]),
-        help="Least severe messages to log.  [default: info]",
-    ),
-    setting_option(
-        "--log-format",
-        type=click.Choice(["json", "console"]),
-        help="Log as JSON lines, or as text for people.  [default: json]",
-    ),
+    log_options,
     show_config_option,
     click.option("--die-with-parent", type=int, metavar="PID", hidden=True),
 )
@@ -90,16 +81,16 @@ RUN_EPILOG = examples(
 )
 
 
-@server.command(epilog=RUN_EPILOG)
-@config_option()
-@setting_option(
-    "--name", metavar="NAME", help="Name of this node, one of `members`.  [default: node-1]"
+@server.command(
+    epilog=RUN_EPILOG, cls=SettingsCommand, settings="rendezvous_raft.settings.node:NodeConfig"
 )
-@setting_option("--region", metavar="NAME", help="Region that this node serves.  [default: local]")
+@config_option()
+@setting_option("--name", metavar="NAME", help="Name of this node, one of `members`.")
+@setting_option("--region", metavar="NAME", help="Region that this node serves.")
 @setting_option(
     "--cluster-id",
     metavar="ID",
-    help="Id of the cluster. Nodes with different ids refuse each other.  [default: rendezvous]",
+    help="Id of the cluster. Nodes with different ids refuse each other.",
 )
 @setting_option(
     "--data-dir",
@@ -107,11 +98,7 @@ RUN_EPILOG = examples(
     help="Directory for log and snapshots. Without it, a node keeps everything in memory and"
     " cannot have peers.",
 )
-@setting_option(
-    "--grpc-address",
-    metavar="HOST:PORT",
-    help="Listen here for clients.  [default: 127.0.0.1:7600]",
-)
+@setting_option("--grpc-address", metavar="HOST:PORT", help="Listen here for clients.")
 @setting_option(
     "--compat-main-address",
     metavar="HOST:PORT",
@@ -128,12 +115,10 @@ RUN_EPILOG = examples(
     "--preferred-leader-regions",
     metavar="REGION,…",
     help="Regions to which the leadership returns by itself, the best first. Use the same on all"
-    " members.  [default: none]",
+    " members.",
 )
 @setting_option(
-    "--reflection/--no-reflection",
-    default=None,
-    help="Serve gRPC reflection, for development.  [default: no-reflection]",
+    "--reflection/--no-reflection", default=None, help="Serve gRPC reflection, for development."
 )
 @member_options
 @output_options
@@ -198,10 +183,10 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
     The other members must have a leader without this node. Never do this on a majority of the
     members at the same time: acknowledged writes could be lost.
     """
-    from rendezvous_raft.cli.machines import load_member  # noqa: PLC0415 - loads slowly
+    from rendezvous_raft.admin.data_directory import DataDirectory, load_member  # noqa: PLC0415
 
     session = session_of(ctx)
-    node_config, kind = load_member(session, config, overrides)
+    node_config = load(session, load_member, config, overrides)
     if node_config.data_dir is None or not node_config.members:
         raise fail(
             session,
@@ -214,26 +199,9 @@ def rejoin(ctx: click.Context, /, *, config: Path | None, yes: bool, **overrides
             session,
             f"Move the files in {node_config.data_dir} aside, and let {node_config.name} rejoin?",
         )
-    from rendezvous_raft.replication.raft.log.files import StorageError  # noqa: PLC0415
-    from rendezvous_raft.replication.raft.log.metadata import Owner  # noqa: PLC0415
-    from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin  # noqa: PLC0415
-
-    owner = Owner(node_config.cluster_id, node_config.name, kind.name)
-    try:
-        done = prepare_rejoin(node_config.data_dir, owner)
-    except (StorageError, OSError) as error:
-        raise fail(
-            session,
-            str(error),
-            next_step="stop the node, check --config and the permissions of the data directory, and"
-            " run the command again",
-            exit_code=ExitCode.FAILED,
-            effect="nothing was changed"
-            if isinstance(error, StorageError)
-            else "no file was deleted, but some may have been moved, and the node has no vote",
-        ) from None
-    kept = None if done.kept is None else str(done.kept)
-    fields = {"data_dir": str(node_config.data_dir), "kept": kept}
+    with reported(session):
+        kept = DataDirectory(node_config).rejoin()
+    fields = {"data_dir": str(node_config.data_dir), "kept": None if kept is None else str(kept)}
     row = tuple(str(value or "") for value in fields.values())
     session.print_answer(fields, Table(tuple(fields), (row,)))
     session.note("start the node now; it copies the data from the other members, then votes again")

@@ -27,8 +27,8 @@ def fresh_branches(
     fresh: dict[BranchId, NewBranch] = {}
     for new in branches:
         branch_id = new.branch_id
-        existing = state.branches.get(branch_id)
-        if existing is not None:
+        if branch_id in state.branch_index:
+            existing = state.branches[branch_id]
             if existing.request_id != request_id or not existing.has_content_of(new):
                 return Rejected(Reason.BRANCH_CONFLICT, branch_id)
             continue
@@ -55,7 +55,7 @@ def limit_exceeded(
     state: State, limits: StateLimits, request: Request | None, fresh: list[NewBranch]
 ) -> str:
     """Returns the name of the limit that these new branches would exceed, or `""`."""
-    if request is None and len(state.requests) >= limits.requests_open_max:
+    if request is None and state.request_count >= limits.requests_open_max:
         return "requests_open_max"
     held = len(request.branches) if request else 0
     if held + len(fresh) > limits.branches_per_request_max:

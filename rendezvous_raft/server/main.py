@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import signal
 import sys
 from typing import TYPE_CHECKING, Self
 
@@ -29,6 +28,7 @@ from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.build import build_server, logger_of, needs_repair
 from rendezvous_raft.system.host_names import HostNames
+from rendezvous_raft.system.signals import on_signals
 from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
@@ -196,17 +196,14 @@ class StopSignals:
         """Set by the first signal: shut down gracefully."""
         self.second = asyncio.Event()
         """Set by the second signal: cancel the calls in progress."""
+        self._handlers = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._arrived)
+        self._handlers.enter_context(on_signals(lambda _number: self._arrived()))
         return self
 
     def __exit__(self, *exception: object) -> None:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
+        self._handlers.close()
 
     def _arrived(self) -> None:
         (self.second if self.first.is_set() else self.first).set()
@@ -264,8 +261,8 @@ def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
     """Freezes what is left after a collection of the young generation.
 
     Everything older is frozen already, so the young generation is all there is. One collection in
-    eleven also covers an older generation; its survivors are frozen after the next one. Python 3.14
-    collects in increments and never the young generation alone, so there this does nothing.
+    eleven also covers an older generation; its survivors are frozen after the next one. Python
+    3.14.0 to 3.14.4 never collect the young generation alone, so there this does nothing.
     """
     if phase == "stop" and info["generation"] == _YOUNG:
         gc.freeze()

@@ -1,1 +1,0 @@
-"""The plugins that `tests/conftest.py` adds to pytest."""

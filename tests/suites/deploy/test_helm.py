@@ -1,0 +1,490 @@
+"""The chart works: its pods form a cluster, and a Kubernetes API server accepts its objects."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+import yaml
+from click.testing import CliRunner
+from containers import IMAGE_COMMAND, IMAGE_ENTRYPOINT, Container, Machine
+from cryptography import x509
+
+from rendezvous_raft.cli.app import app
+from rendezvous_raft.devcluster.topology import free_ports
+from rendezvous_raft.monitor.settings import load_monitor_config
+from rendezvous_raft.settings.node import load_node_config
+from rendezvous_raft.tls.authority import Authority
+
+HELM = Path(__file__).resolve().parents[3] / "deploy" / "helm"
+GUIDE = (HELM / "README.md").read_text(encoding="utf-8")
+REGIONS = ("eu", "us", "ap")
+SECONDS = 90.0
+MONITORS = """
+monitors:
+  watch:
+    - {service: posts, probe: {kind: redis, endpoints: ["redis://redis:6379"]}}
+    - {service: media, max_probes_per_second: 100, probe: {kind: redis, endpoints: ["redis://b:1"]}}
+"""
+NON_VOTER = "{name: shop-0, region: local, host: a, nonVoter: true}"
+EVERYTHING = f"""
+tls: {{secretName: certificates}}
+memberServices: {{enabled: true, annotations: {{internal: "true"}}}}
+dashboards: true
+gateways: {{enabled: true}}
+image: {{pullSecrets: [{{name: registry}}]}}
+nodeSelector: {{disk: ssd}}
+tolerations: [{{key: reserved, operator: Exists}}]
+networkPolicy:
+  members: [{{ipBlock: {{cidr: 10.1.0.0/16}}}}]
+  clients: [{{namespaceSelector: {{matchLabels: {{team: shop}}}}}}]
+  http: [{{podSelector: {{}}}}]
+{MONITORS}
+  serviceAccountName: monitor
+  env: [{{name: AWS_REGION, value: eu-west-1}}]
+  volumeMounts: [{{name: shop-ca, mountPath: /etc/shop}}]
+  volumes: [{{name: shop-ca, configMap: {{name: shop-ca}}}}]
+"""
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed"),
+]
+
+
+def helm(*arguments: str, values: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
+    """Runs helm with a file of values on standard input."""
+    command = ["helm", *arguments, "--values", "-"]
+    done = subprocess.run(command, input=values, capture_output=True, text=True, check=False)
+    assert not check or done.returncode == 0, done.stderr
+    return done
+
+
+def render(release: str, values: str) -> dict[str, dict[str, Any]]:
+    """Returns the objects of a release, as `Kind/name`."""
+    text = helm("template", release, str(HELM / "rendezvous"), values=values).stdout
+    found = [document for document in yaml.safe_load_all(text) if document]
+    return {f"{one['kind']}/{one['metadata']['name']}": one for one in found}
+
+
+def settings_in(directory: Path, text: str) -> Path:
+    file = directory / "settings.toml"
+    file.write_text(text, encoding="utf-8")
+    return file
+
+
+def test_the_settings_of_nodes_and_monitors_are_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = (
+        "insecure: true\nsettings: {drain_timeout_s: 3, timers: {profile: wan, rtt_max_ms: 9},"
+        " preferred_leader_regions: [local]}"
+    )
+    objects = render("shop", values + MONITORS)
+    file = settings_in(tmp_path, objects["ConfigMap/shop"]["data"]["rendezvous.toml"])
+    for number in range(3):
+        monkeypatch.setenv("RENDEZVOUS_NAME", f"shop-{number}")
+        monkeypatch.setenv("RENDEZVOUS_DATA_DIR", str(tmp_path))
+        config = load_node_config(file)
+        assert config.own_member is not None
+        assert config.own_member.raft_address == f"shop-{number}.shop-nodes.default.svc:7602"
+        assert (config.drain_timeout_s, config.timers.rtt_max_ms) == (3.0, 9.0)
+        assert config.preferred_leader_regions == ("local",)
+    file = settings_in(tmp_path, objects["Secret/shop-monitor"]["stringData"]["monitor.toml"])
+    watches = load_monitor_config(file).watch
+    assert [(watch.service, watch.region, watch.group) for watch in watches] == [
+        ("posts", "local", "posts-local"),
+        ("media", "local", "media-local"),
+    ]
+
+
+def roles_in(manifest: str) -> tuple[str | None, set[str]]:
+    """Returns the `authorization` of the nodes, and the certificates that pods use as clients."""
+    found = re.search(r'^ *authorization = "(.*)"$', manifest, re.MULTILINE)
+    return found and found[1], set(re.findall(r"RENDEZVOUS_TLS_CERT, .*/(\w+).pem", manifest))
+
+
+WITHOUT_ROLES, WITH_ROLES = {"client"}, {"operator", "monitor"}
+TLS = "tls: {secretName: certificates}" + MONITORS
+
+
+@pytest.mark.parametrize(
+    ("values", "flags", "expected"),
+    [
+        (TLS, (), ("enforce", WITH_ROLES)),
+        (TLS, ("--is-upgrade",), (None, WITHOUT_ROLES)),
+        (TLS + "settings: {authorization: off}", (), ("off", WITHOUT_ROLES)),
+        (TLS + "settings: {authorization: audit}", ("--is-upgrade",), ("audit", WITH_ROLES)),
+        ("insecure: true", (), (None, set())),
+    ],
+)
+def test_only_a_new_release_with_certificates_enforces_by_itself(
+    values: str, flags: tuple[str, ...], expected: object
+) -> None:
+    manifest = helm("template", "shop", str(HELM / "rendezvous"), *flags, values=values).stdout
+    assert roles_in(manifest) == expected
+
+
+def test_monitors_get_access_to_datastores() -> None:
+    examples = re.findall(r"^```yaml\nmonitors:\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
+    _, mounting, reading = examples
+
+    def pod(values: str) -> dict[str, Any]:
+        deployment = render("shop", f"insecure: true\n{values}")["Deployment/shop-monitor"]
+        found: dict[str, Any] = deployment["spec"]["template"]["spec"]
+        return found
+
+    found = pod(f"monitors:\n{mounting}")
+    assert found["serviceAccountName"] == "rendezvous-monitor"
+    assert found["volumes"][-1] == {"name": "shop-ca", "configMap": {"name": "shop-ca"}}
+    mounts = found["containers"][0]["volumeMounts"]
+    assert mounts[-1] == {"name": "shop-ca", "mountPath": "/etc/shop"}
+    variables = [one["name"] for one in pod(MONITORS + reading)["containers"][0]["env"]]
+    assert variables[-2:] == ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
+
+
+def test_the_nodes_of_a_new_cluster_can_find_each_other_before_they_are_ready() -> None:
+    objects = render("shop", "insecure: true")
+    nodes = objects["StatefulSet/shop"]["spec"]
+    assert nodes["podManagementPolicy"] == "Parallel"
+    assert objects[f"Service/{nodes['serviceName']}"]["spec"]["publishNotReadyAddresses"] is True
+
+
+def test_the_network_policy_admits_the_pods_of_all_releases() -> None:
+    objects = render("shop", EVERYTHING)
+    pods = [
+        objects["StatefulSet/shop"]["spec"]["template"],
+        objects["Deployment/shop-monitor"]["spec"]["template"],
+        objects["Pod/shop-test"],
+    ]
+    rules = objects["NetworkPolicy/shop"]["spec"]["ingress"]
+    peers = {rule["ports"][0]["port"]: rule["from"] for rule in rules}
+    for port, admitted in (("raft", pods[:1]), ("grpc", pods), ("http", pods)):
+        own, others, *_ = peers[port]
+        wanted = own["podSelector"]["matchLabels"].items()
+        assert [pod for pod in pods if wanted <= pod["metadata"]["labels"].items()] == admitted
+        assert others == {"ipBlock": {"cidr": "10.1.0.0/16"}}
+    assert peers["grpc"][-1] == {"namespaceSelector": {"matchLabels": {"team": "shop"}}}
+    rules = render("shop", "insecure: true")["NetworkPolicy/shop"]["spec"]["ingress"]
+    assert ["from" in rule for rule in rules] == [True, False, False], "by default, everybody"
+
+
+def test_the_autoscaler_owns_the_number_of_gateways() -> None:
+    assert not [name for name in render("shop", "insecure: true") if "gateway" in name]
+    objects = render("shop", "insecure: true\ngateways: {enabled: true, corePercent: 45}")
+    scaler = objects["HorizontalPodAutoscaler/shop-gateway"]["spec"]
+    gateways = objects["{kind}/{name}".format_map(scaler["scaleTargetRef"])]["spec"]
+    assert "replicas" not in gateways
+    assert scaler["metrics"][0]["resource"]["target"]["averageValue"] == "450m"
+    labels = gateways["template"]["metadata"]["labels"].items()
+    services = {name: one["spec"] for name, one in objects.items() if name.startswith("Service/")}
+    leading_here = [name for name, spec in services.items() if spec["selector"].items() <= labels]
+    assert leading_here == ["Service/shop-gateway"]
+
+
+def test_a_shard_has_only_nodes_and_all_parts_reach_each_other() -> None:
+    home = render("shop", EVERYTHING)
+    shard = render("shop-s2", EVERYTHING + "shardOf: shop\npodMonitor: true")
+    assert not [name for name in shard if name.startswith(("Deployment", "Horizontal"))]
+    (scraped,) = shard["PodMonitor/shop-s2"]["spec"]["podMetricsEndpoints"]
+    assert scraped["relabelings"][0] == {"targetLabel": "cluster", "replacement": "rendezvous/s2"}
+    assert 4 * int(scraped["interval"].removesuffix("s")) <= 60, "the scaler's default --window"
+    owners = [one for name, one in (home | shard).items() if name.startswith(("Depl", "Stateful"))]
+    assert len(owners) == 4
+    for policy in (home["NetworkPolicy/shop"], shard["NetworkPolicy/shop-s2"]):
+        peers = policy["spec"]["ingress"][1]["from"]
+        admitted = [one["podSelector"]["matchLabels"] for one in peers if "podSelector" in one]
+        for owner in owners:
+            labels = owner["spec"]["template"]["metadata"]["labels"]
+            assert any(wanted.items() <= labels.items() for wanted in admitted), labels
+
+
+@pytest.mark.parametrize("own", ["10.1.2.3", "fd00::3"])
+def test_pods_listen_where_port_forward_connects(own: str) -> None:
+    """`echo` stands in for Rendezvous, so nothing listens."""
+    every = f"[{IPv6Address(0)}]" if ":" in own else IPv4Address(0)
+    objects = render("shop", EVERYTHING)
+    for name, flags in (
+        ("StatefulSet/shop", f"--grpc-address {every}:7600 --http-address {every}:7601"),
+        ("Deployment/shop-monitor", f"--http-address {every}:7601"),
+        ("Deployment/shop-gateway", f"--grpc-address {every}:7600 --http-address {every}:7601"),
+    ):
+        (spec,) = objects[name]["spec"]["template"]["spec"]["containers"]
+        command = [word.replace("exec rendezvous", "echo") for word in spec["command"][2:]]
+        variables = {**os.environ, "POD_IP": own}
+        assert flags in subprocess.check_output(command, env=variables, text=True)
+
+
+def container(host: str, pod: dict[str, Any], objects: dict[str, Any], tls: Path) -> Container:
+    """Returns what a machine of Kubernetes would run for the only container of a pod."""
+    (spec,) = pod["containers"]
+    variables: dict[str, str] = {}
+    for variable in spec.get("env", ()):
+        path = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+        fields = {"metadata.name": host.partition(".")[0], "status.podIP": "127.0.0.1"}
+        text = fields[path] if path else variable["value"]
+        variables[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda v: variables[v[1]], text)
+    files, directories = {}, []
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    for mount in spec["volumeMounts"]:
+        path, volume = mount["mountPath"], volumes.get(mount["name"])
+        if volume is None or "emptyDir" in volume:
+            directories.append(path)
+        elif mount["name"] == "settings" and "configMap" in volume:
+            name = volume["configMap"]["name"]
+            files[path] = objects[f"ConfigMap/{name}"]["data"][mount["subPath"]]
+        elif mount["name"] == "settings":
+            name = volume["secret"]["secretName"]
+            files[path] = objects[f"Secret/{name}"]["stringData"][mount["subPath"]]
+        else:
+            keys = [item["key"] for item in volume["secret"].get("items", ())]
+            for key in keys or [file.name for file in tls.iterdir()]:
+                files[f"{path}/{key}"] = (tls / key).read_text(encoding="utf-8")
+    command = spec.get("command") or [*IMAGE_ENTRYPOINT, *spec.get("args", IMAGE_COMMAND)]
+    return Container(host, command, variables, files, directories)
+
+
+def create_secrets(directory: Path, hosts: list[str]) -> None:
+    """Runs the commands of the guide for the addresses of this test: one folder for each Secret."""
+    section = GUIDE.partition("## Several regions")[2].replace("\\\n", " ")
+    members, monitor = re.findall(r"^ *rendezvous (cert create .*)$", section, re.MULTILINE)
+    for address in Machine(directory, [Container(host, []) for host in hosts]).addresses.values():
+        members += f" --host {address}"
+    gateway = "cert create --out certs --client gateway --role gateway"
+    for command in (members, gateway, *(monitor.replace("$region", region) for region in REGIONS)):
+        done = CliRunner().invoke(app, shlex.split(command.replace("certs", str(directory))))
+        assert done.exit_code == 0, done.output
+    for region in REGIONS:
+        (directory / region).mkdir()
+        files = re.findall(
+            r"--from-file=(?:(\S+)=)?certs/(\S+)", section.replace("$region", region)
+        )
+        for key, name in files:
+            shutil.copy(directory / name, directory / region / (key or name))
+
+
+def probe(machine: Machine, host: str, check: dict[str, Any]) -> requests.Response:
+    """Returns how a container answers a probe."""
+    url = f"http://{machine.addresses[host]}:7601{check['httpGet']['path']}"
+    return requests.get(url, timeout=SECONDS)
+
+
+@pytest.mark.timeout(240)
+def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
+    (values,) = re.findall(r"^```yaml\n(members:.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
+    values = values.replace("ap-0.example.com}", "ap-0.example.com, nonVoter: true}")
+    nodes = [f"rendezvous-{region}-0.example.com" for region in REGIONS]
+    tests = [f"test-{region}" for region in REGIONS]
+    monitors = [f"monitor-{region}" for region in REGIONS]
+    everybody = [*nodes, *tests, *monitors, "gateway"]
+    create_secrets(tmp_path / "tls", everybody)
+    store = tmp_path / "store.sqlite"
+    with closing(sqlite3.connect(store)) as database:
+        database.execute("CREATE TABLE rendezvous_branches (branch_id TEXT PRIMARY KEY)")
+    watch = f"{{service: post-storage, probe: {{kind: embedded, path: {store}}}}}"
+    pods = {}
+    for region, *hosts in zip(REGIONS, nodes, tests, monitors, strict=True):
+        release = f"rendezvous-{region}"
+        objects = render(release, f"{values}region: {region}\nmonitors: {{watch: [{watch}]}}")
+        assert f"Service/{release}" in objects
+        member = x509.load_pem_x509_certificate((tmp_path / f"tls/{release}-0.pem").read_bytes())
+        names = member.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        assert x509.DNSName(f"{release}.default.svc") in names, "the address for clients"
+        node = objects[f"StatefulSet/{release}"]["spec"]["template"]["spec"]
+        test = objects[f"Pod/{release}-test"]["spec"]
+        monitor = objects[f"Deployment/{release}-monitor"]["spec"]["template"]["spec"]
+        for host, pod in zip(hosts, (node, test, monitor), strict=True):
+            pods[host] = container(host, pod, objects, tmp_path / "tls" / region)
+    gateways = render(release, f"{values}region: ap\ngateways: {{enabled: true}}")
+    gateway = gateways[f"Deployment/{release}-gateway"]["spec"]["template"]["spec"]
+    pods["gateway"] = container("gateway", gateway, gateways, tmp_path / "tls")
+    machine = Machine(tmp_path / "pods", [pods[host] for host in everybody])
+    (spec,) = node["containers"]
+    try:
+        machine.start(nodes[0])
+        machine.wait_until_ready(nodes[0], path=spec["startupProbe"]["httpGet"]["path"])
+        assert probe(machine, nodes[0], spec["livenessProbe"]).status_code == 200
+        assert probe(machine, nodes[0], spec["readinessProbe"]).status_code == 503
+        machine.start(*nodes[1:], monitors[0], "gateway")
+        machine.wait_until_ready(*nodes, "gateway")
+        assert machine.execute(tests[1], pods[tests[1]].command).returncode == 0
+        members = machine.execute(nodes[0], "rendezvous cluster members -o json").stdout
+        standings = [member["standing"] for member in json.loads(members)["members"]]
+        assert standings == ["non-voter", "voter", "voter"]
+        machine.wait_until_ready(monitors[0])  # it gets its branches from the nodes
+        (spec,) = monitor["containers"]
+        assert probe(machine, monitors[0], spec["livenessProbe"]).status_code == 200
+        refused = machine.execute(
+            monitors[0], f"rendezvous snapshot take --endpoints {nodes[0]}:7600"
+        )
+        assert "has the role monitor" in refused.stderr
+    finally:
+        statuses = machine.stop()
+    assert set(statuses.values()) == {0}
+
+
+@pytest.mark.parametrize(
+    ("values", "problem"),
+    [
+        ("", "tls.secretName: name a Secret with certificates, or set insecure=true"),
+        ("insecure: true\nsettings: {authorization: audit}", "audit needs certificates"),
+        ("insecure: true\nsettings: {authorization: all}", "must be off, audit or enforce"),
+        ("insecure: true\ngateways: {enabled: true, maxReplicas: 1}", "must not be above"),
+        ("insecure: true\nreplica: 5", "'replica' not allowed"),
+        ("insecure: true\nmonitors: {watch: [{service: posts}]}", "missing property 'probe'"),
+        (
+            "insecure: true\nmembers: [{name: shop-0, region: local, host: a}]",
+            "members: add shop-1 with the region local",
+        ),
+        (
+            "{insecure: true, replicas: 1, members: [" + NON_VOTER + "]}",
+            "members: every entry has nonVoter: true",
+        ),
+    ],
+)
+def test_a_wrong_value_is_named(values: str, problem: str) -> None:
+    done = helm("template", "shop", str(HELM / "rendezvous"), values=values, check=False)
+    assert done.returncode != 0
+    assert problem in done.stderr
+
+
+@pytest.fixture
+def api_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Runs a Kubernetes API server for helm. It stores objects, and no pod runs."""
+    client, peer, port = free_ports(3)
+    (tmp_path / "tokens").write_text("secret,admin,1,system:masters\n", encoding="utf-8")
+    subprocess.run(["openssl", "genrsa", "-out", tmp_path / "key"], check=True, capture_output=True)
+    own = f"http://127.0.0.1:{peer}"
+    etcd = (
+        f"etcd --data-dir etcd --unsafe-no-fsync --listen-client-urls http://127.0.0.1:{client}"
+        f" --advertise-client-urls http://127.0.0.1:{client} --listen-peer-urls {own}"
+        f" --initial-advertise-peer-urls {own} --initial-cluster default={own}"
+    )
+    kubernetes = (
+        f"kube-apiserver --etcd-servers http://127.0.0.1:{client} --bind-address 127.0.0.1"
+        f" --secure-port {port} --cert-dir certificates --token-auth-file tokens"
+        " --service-account-issuer https://test --service-account-key-file key"
+        " --service-account-signing-key-file key --service-cluster-ip-range 10.96.0.0/16"
+        " --disable-admission-plugins ServiceAccount"
+    )
+    monkeypatch.setenv("HELM_KUBEAPISERVER", f"https://127.0.0.1:{port}")
+    monkeypatch.setenv("HELM_KUBETOKEN", "secret")
+    monkeypatch.setenv("HELM_KUBEINSECURE_SKIP_TLS_VERIFY", "true")
+    monkeypatch.setenv("HELM_NAMESPACE", "shop")
+    monkeypatch.setenv("HELM_CACHE_HOME", str(tmp_path / "cache"))
+    with (tmp_path / "log").open("wb") as log:
+        processes = [
+            subprocess.Popen(command.split(), cwd=tmp_path, stdout=log, stderr=log)
+            for command in (etcd, kubernetes)
+        ]
+    try:
+        deadline_s = time.monotonic() + SECONDS
+        while subprocess.run(["helm", "list"], capture_output=True, check=False).returncode:
+            assert time.monotonic() < deadline_s, (tmp_path / "log").read_text("utf-8")[-2_000:]
+        yield
+    finally:
+        for process in reversed(processes):
+            process.kill()
+            process.wait()
+
+
+def check_the_life_of_a_shard(directory: Path) -> None:
+    """Runs deploy/helm/shard for the release `shop`. A script stands in for kubectl."""
+    (directory / "bin").mkdir()
+    for name, text in (
+        ("kubectl", 'echo "$*" >>calls; case $3 in exec) cat listed;; apply) cat;; esac'),
+        ("rendezvous", f'exec {shlex.quote(sys.executable)} -m rendezvous_raft "$@"'),
+    ):
+        (directory / "bin" / name).write_text(f"#!/bin/sh\n{text}\n", encoding="utf-8")
+        (directory / "bin" / name).chmod(0o755)
+    Authority.open(directory / "certs", cluster_id="rendezvous")
+    variables = {**os.environ, "PATH": f"{directory}/bin:{os.environ['PATH']}"}
+
+    def shard(*words: str) -> subprocess.CompletedProcess[str]:
+        command = [str(HELM / "shard"), "shop", *words]
+        return subprocess.run(
+            command, cwd=directory, env=variables, capture_output=True, text=True, check=False
+        )
+
+    def manifest() -> str:
+        command = ["helm", "get", "manifest", "shop-s2"]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+    assert "shop has certificates" in shard("start", "s2").stderr
+    started = shard("certs", "start", "s2")
+    hosts = [f"shop-s2-{number}.shop-s2-nodes.shop.svc:7600" for number in range(3)]
+    assert started.stdout.splitlines()[-1:] == [",".join(hosts)], started.stderr
+    assert all(f'grpc_address = "{host}"' in manifest() for host in hosts)
+    assert roles_in(manifest()) == (None, WITHOUT_ROLES), "as the home shard"
+    (directory / "listed").write_text("home\tactive\ns2\tdraining\n", encoding="utf-8")
+    assert "s2 is draining" in shard("certs", "stop", "s2").stderr
+    assert manifest()
+    (directory / "listed").write_text("home\tactive\n", encoding="utf-8")
+    assert [shard("certs", "stop", "s2").returncode for _ in range(2)] == [0, 0]
+    assert not manifest()
+    calls = (directory / "calls").read_text(encoding="utf-8")
+    assert "shop-s2-2-key.pem" in calls
+    assert "ca-key.pem" not in calls
+    assert "delete pvc --selector app.kubernetes.io/instance=shop-s2 " in calls
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.skipif(
+    shutil.which("kube-apiserver") is None, reason="kube-apiserver is not installed"
+)
+@pytest.mark.usefixtures("api_server")
+def test_kubernetes_accepts_all_objects_and_an_upgrade_keeps_the_roles(tmp_path: Path) -> None:
+    plain = tmp_path / "plain"  # a chart only to hand the plain manifests to the API server
+    shutil.copytree(HELM.parent / "kubernetes", plain / "templates")
+    (plain / "Chart.yaml").write_text("{apiVersion: v2, name: plain, version: 1.0.0}", "utf-8")
+    assert "unknown field" not in helm("install", "log", str(plain), "--create-namespace").stderr
+    chart = str(HELM / "rendezvous")
+    helm("install", "shop", chart, "--create-namespace", values="insecure: true")
+    helm("upgrade", "shop", chart, "--set", "replicas=5", values=EVERYTHING)
+    helm("upgrade", "shop", chart, "--set", "maintenance=true", values=EVERYTHING)
+
+    def roles_after(action: str, release: str) -> object:
+        done = helm(action, release, chart, "--output", "json", values=TLS)
+        return roles_in(json.loads(done.stdout)["manifest"])
+
+    def create(kind: str, name: str, **content: object) -> None:
+        url = f"{os.environ['HELM_KUBEAPISERVER']}/api/v1/namespaces/shop/{kind}"
+        headers = {"Authorization": f"Bearer {os.environ['HELM_KUBETOKEN']}"}
+        body = {"metadata": {"name": name}, **content}
+        authority = tmp_path / "certificates/apiserver.crt"
+        answer = requests.post(
+            url, json=body, headers=headers, verify=str(authority), timeout=SECONDS
+        )
+        answer.raise_for_status()
+
+    assert roles_after("upgrade", "shop") == (None, WITHOUT_ROLES)
+    assert roles_after("install", "new") == ("enforce", WITH_ROLES)
+    assert roles_after("upgrade", "new") == ("enforce", WITH_ROLES)
+    check_the_life_of_a_shard(tmp_path)
+
+    room = {"requests": {"storage": "1Gi"}}
+    create(
+        "persistentvolumeclaims",
+        "data-old-0",
+        spec={"accessModes": ["ReadWriteOnce"], "resources": room},
+    )
+    failed = helm("install", "old", chart, values=TLS, check=False)
+    assert "the volumes of an earlier release exist" in failed.stderr
+    create("secrets", "certificates", stringData={"client.pem": "stand-in"})
+    failed = helm("install", "other", chart, values=TLS, check=False)
+    assert "operator.pem and operator-key.pem with the role operator" in failed.stderr
+    assert roles_after("upgrade", "shop") == (None, WITHOUT_ROLES)
