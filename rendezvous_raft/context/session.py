@@ -34,6 +34,7 @@ SUMMARY_SERVICE = "rendezvous-summary"
 """What the services of summaries begin with. They have no data and no monitor."""
 
 _UNACKNOWLEDGED_MAX = StateLimits().branches_per_request_max
+_GENERATED_END = re.compile(GENERATED_ID)
 _NO_BRANCHES: frozenset[str] = frozenset()
 
 hurry_hooks: list[Callable[[], None]] = []
@@ -117,7 +118,7 @@ class _Progress:
         self.replaced: tuple[str, ...] = ()
         self.unneeded: dict[str, None] = {}
         """Markers that the request has dropped while their registration is still in flight."""
-        self.unsent: set[str] = set()
+        self.unsent: dict[str, None] = {}
         """The markers that the request has named since its context was last taken."""
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
@@ -214,7 +215,9 @@ class Session:
         if progress.deferred is None:
             return
         with progress.lock:
-            deferred, progress.deferred = progress.deferred or {}, None
+            deferred, progress.deferred = progress.deferred, None
+            if not deferred:
+                return
             progress.own.update(dict.fromkeys(deferred))
         for register in deferred.values():
             register()
@@ -332,7 +335,7 @@ class Session:
         with progress.lock:
             progress.markers[branch_id] = origin
             progress.changes += 1
-            progress.unsent.add(branch_id)
+            progress.unsent[branch_id] = None
             progress.registrations[branch_id] = 1
             progress.has_writes = True
             if is_registered:
@@ -350,7 +353,7 @@ class Session:
         progress = self._progress
         with progress.lock:
             for branch_id in branch_ids:
-                progress.unsent.discard(branch_id)
+                progress.unsent.pop(branch_id, None)
                 if progress.deferred:
                     progress.deferred.pop(branch_id, None)
                 if progress.markers.pop(branch_id, None) is not None and not keeps_branches:
@@ -652,7 +655,7 @@ def is_placeholder(branch_id: str) -> bool:
 
 def _service_of(branch_id: str) -> str:
     """Returns `<service>-` if the SDK has made the id, or else `ANY_SERVICE`."""
-    end = re.search(GENERATED_ID, branch_id)
+    end = _GENERATED_END.search(branch_id)
     return branch_id[: end.start() + 1] if end else ANY_SERVICE
 
 

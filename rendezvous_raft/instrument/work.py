@@ -18,7 +18,6 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.client._ids import IdFactory, branch_prefix
 from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import Session, current_session, use_session
@@ -31,6 +30,7 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.instrument import cluster
 from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
