@@ -14,7 +14,6 @@ from rendezvous_raft.core.model import (
     State,
     bytes_of_branch,
     bytes_of_regions,
-    bytes_saved_by_packing,
 )
 from rendezvous_raft.types import ALL_REGIONS, BranchId, Region, RequestId, Service
 
@@ -118,9 +117,7 @@ def _check_sharing(state: State) -> list[str]:
         broken.append("the combinations of regions differ from the branches")
     size = REQUEST_BYTES * len(state.requests) + sum(map(bytes_of_branch, branches))
     size += sum(map(bytes_of_regions, state.region_sets))
-    packed = [name for name, stored in state.settled_order.items() if isinstance(stored, tuple)]
-    saved = sum(bytes_saved_by_packing(state.requests[name]) for name in packed)
-    if (size, saved) != (state.bytes_of_requests, state.bytes_saved):
+    if size != state.bytes_of_requests:
         broken.append("the estimated memory differs from the requests")
     return broken
 

@@ -41,12 +41,6 @@ REQUEST_BYTES = 650
 """Estimated memory of a request without branches, with its place in every index."""
 BRANCH_BYTES = 487
 """Estimated memory of a branch with empty ids and no names, with its place in every index."""
-REQUEST_BYTES_SAVED = 400
-BRANCH_BYTES_SAVED = 300
-"""What packing takes off these two estimates."""
-PACKED_ESTIMATE_VERSION = 6
-"""The first command version at which every member packs requests. Before it, a member may need the
-memory of the unpacked form, so `State.size_bytes` counts that."""
 UNPACKED_MAX = 2_000
 """The most recently settled requests stay unpacked: waits and further writes come soon."""
 PACKED_BRANCHES_MAX = 32
@@ -198,8 +192,6 @@ class State:
     region_sets: dict[tuple[Region, ...], RegionSet] = field(default_factory=dict)
     bytes_of_requests: int = 0
     """The estimated memory of the requests, their branches and their regions, all unpacked."""
-    bytes_saved: int = 0
-    """How much less the packed requests take."""
     branches_open: int = 0
     _open_by_region: dict[Region, int] = field(default_factory=dict)
     _uncounted: dict[RegionSet | tuple[Region, ...], int] = field(default_factory=dict)
@@ -234,7 +226,6 @@ class State:
         """
         return (
             self.bytes_of_requests
-            - (self.bytes_saved if self.version >= PACKED_ESTIMATE_VERSION else 0)
             + self.expired_requests.size_bytes
             + self.expired_branches.size_bytes
             + self.answers.size_bytes
@@ -260,7 +251,6 @@ class State:
         request = self.settled_order[request_id] = unpack(request_id, stored)
         for branch in request.branches:
             self.branch_index[branch.branch_id] = branch
-        self.bytes_saved -= bytes_saved_by_packing(request)
         return request
 
     def leave_order(self, request: Request) -> None:
@@ -296,7 +286,6 @@ class State:
             settled[request_id] = packed
             for branch in earlier.branches:
                 self.branch_index[branch.branch_id] = request_id
-            self.bytes_saved += bytes_saved_by_packing(earlier)
 
     def add_branch(
         self,
@@ -471,8 +460,8 @@ class State:
         if request.open_branches:
             if not self.open_order.pop(request_id, None):
                 del self.overdue_order[request_id]
-        elif type(self.settled_order.pop(request_id)) is tuple:
-            self.bytes_saved -= bytes_saved_by_packing(request)
+        else:
+            del self.settled_order[request_id]
 
     def is_announced(self, service: Service, region: Region) -> bool:
         """Returns whether a monitor has subscribed to a service in a region."""
@@ -546,11 +535,6 @@ def bytes_of_branch(branch: Branch) -> int:
     """Returns the estimated memory of a branch without what it shares with others."""
     ids = len(branch.branch_id) + len(branch.parent_branch_id) + len(branch.locator)
     return branch.template.branch_bytes + ids
-
-
-def bytes_saved_by_packing(request: Request) -> int:
-    """Returns how much less memory a request takes in its packed form, at least."""
-    return REQUEST_BYTES_SAVED + BRANCH_BYTES_SAVED * len(request.branches)
 
 
 def bytes_of_regions(regions: tuple[Region, ...]) -> int:

@@ -566,8 +566,10 @@ class Monitor:
 
         A feed has passed such a marker, and the usual lags say nothing about it.
         """
+        if event.locator:
+            return False
         before = horizon.as_digits(int((self._wall_s() - LOOK_UP_AGE_S) * 1_000))
-        return not event.locator and bool(horizon.covered([event.branch_id], before))
+        return bool(horizon.covered([event.branch_id], before))
 
     def _opened_since(self, event: SubscriptionEvent, now: float) -> float:
         """Estimates when a branch was registered that arrived after the list.

@@ -136,8 +136,8 @@ def region_set(state: State) -> None:
     state.branches[B1].template.region_set.templates += 1
 
 
-def saved(state: State) -> None:
-    state.bytes_saved += 1
+def estimate(state: State) -> None:
+    state.bytes_of_requests += 1
 
 
 def risen_branch(state: State) -> None:
@@ -169,7 +169,7 @@ def risen_branch(state: State) -> None:
         (risen, "r1 is both alive and expired"),
         (template, "the templates differ from the branches"),
         (region_set, "the combinations of regions differ from the branches"),
-        (saved, "the estimated memory differs from the requests"),
+        (estimate, "the estimated memory differs from the requests"),
         (risen_branch, "b1 is both alive and expired"),
     ],
 )

@@ -124,7 +124,7 @@ def test_expiry_leaves_nothing_of_it():
     log.expire()
     state = log.machine.state
     assert (state.templates, state.region_sets, state.branch_index) == ({}, {}, {})
-    assert (state.bytes_of_requests, state.bytes_saved) == (0, 0)
+    assert state.bytes_of_requests == 0
 
 
 def test_what_does_not_fit_stays_unpacked():
@@ -132,15 +132,6 @@ def test_what_does_not_fit_stays_unpacked():
     late = settled([branch("a")], at_ms=2**64 - 1)
     assert (is_packed(long), is_packed(late)) == (False, False)
     assert late.request().at_ms == 2**64 - 1
-
-
-def test_the_estimate_falls_only_when_every_member_packs():
-    state = settled([branch("a", "eu", "us")]).machine.state
-    state.version = model.PACKED_ESTIMATE_VERSION - 1
-    as_older_members_count = state.size_bytes
-    assert as_older_members_count == state.bytes_of_requests + state.answers.size_bytes
-    state.version += 1
-    assert state.size_bytes < as_older_members_count
 
 
 def test_similar_branches_share_one_template_and_one_set_of_regions():

@@ -68,7 +68,6 @@ def test_the_estimate_covers_the_real_memory(case: str, sizes: Any) -> None:
 
 def measure(content: Callable[[int], dict[str, object]], per_request: int, closed: bool) -> Any:
     machine = StateMachine(StateLimits())
-    machine.state.version = model.PACKED_ESTIMATE_VERSION
     gc.collect()
     tracemalloc.start()
     for first in range(0, BRANCHES, per_request):

@@ -56,6 +56,13 @@ def test_the_first_probe_comes_after_5_ms_while_no_lag_is_known() -> None:
     assert schedule.due(100.006, 10) == [B]
 
 
+def test_a_branch_whose_write_is_old_already_is_due_at_once():
+    schedule = Schedule(Middle())
+    schedule.relax(True)
+    schedule.add(B, 100.0, is_late=True)
+    assert schedule.due(100.0, 10) == [B]
+
+
 @pytest.mark.parametrize(
     ("age_s", "interval_s"),
     [
