@@ -103,7 +103,8 @@ class Hooks:
     """Callbacks for metrics and tracing. Override the methods that you need; the others do nothing.
 
     The client calls them within the call itself, so they must return quickly and must not raise.
-    `Client` calls them from every thread that uses it. The SDK writes no logs.
+    `Client` calls them from every thread that uses it. The registrations of shims and instrumented
+    drivers call them from a background thread.
 
     Example:
         >>> class Printing(Hooks):

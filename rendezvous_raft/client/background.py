@@ -189,6 +189,12 @@ def finish_for_exit() -> None:
     for client in set((pending | _threads).values()):
         deadline_s = max(min(failing_since.get(client, now), now) + FINISH_S_MAX, now + EXIT_S_MIN)
         finish(client, deadline_s - time.monotonic())
+    if pending:
+        _log.error(
+            "The process exits, and %d branches are not registered. Readers without the context of"
+            " their requests may miss the data",
+            len(pending),
+        )
 
 
 def offer_summaries(client: object, session: Session | None = None) -> None:

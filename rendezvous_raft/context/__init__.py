@@ -24,12 +24,14 @@ A context grants no rights, so it needs no signature. A forged revision only mak
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Generator
-from contextlib import ContextDecorator, contextmanager
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from contextvars import Context, ContextVar, Token
+from copy import copy
 from functools import partial, wraps
 from types import TracebackType
-from typing import ParamSpec, Self, TypeVar
+from typing import ParamSpec, Self, TypeVar, cast
 
 from rendezvous_raft.context.session import EarlierRequests, Session
 from rendezvous_raft.context.value import (
@@ -53,6 +55,7 @@ __all__ = [
     "LOST",
     "REVISION_MAX",
     "UNCONFIRMED",
+    "DecoratingBlock",
     "DropHook",
     "EarlierRequests",
     "ParametersT",
@@ -140,7 +143,33 @@ def fold_revision(revision: int, cluster_identity: str = "") -> None:
         session.fold(revision, cluster_identity)
 
 
-class _Using(ContextDecorator):
+class DecoratingBlock(ABC):
+    """A `with` block that can also decorate a function, whether it is plain or `async`."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def __enter__(self) -> object: ...
+
+    @abstractmethod
+    def __exit__(self, *_: object) -> None: ...
+
+    def __call__(self, function: Callable[ParametersT, ResultT]) -> Callable[ParametersT, ResultT]:
+        """Returns a function that runs each of its calls within a copy of this block."""
+
+        def plain(*args: ParametersT.args, **kwargs: ParametersT.kwargs) -> ResultT:
+            with copy(self):
+                return function(*args, **kwargs)
+
+        async def awaiting(*args: ParametersT.args, **kwargs: ParametersT.kwargs) -> object:
+            with copy(self):
+                return await cast("Awaitable[object]", function(*args, **kwargs))
+
+        chosen = awaiting if inspect.iscoroutinefunction(function) else plain
+        return cast("Callable[ParametersT, ResultT]", wraps(function)(chosen))
+
+
+class _Using(DecoratingBlock):
     """Makes a session, or a new one for a context, the current one within a `with` block.
 
     A generator would keep five more objects for each request, which the garbage collector visits.
@@ -161,10 +190,6 @@ class _Using(ContextDecorator):
 
     def __exit__(self, *_: object) -> None:
         _end(self._block, self._token)
-
-    def _recreate_cm(self) -> _Using:
-        """Gives each call of a decorated function its own block."""
-        return _Using(self._request)
 
 
 def use_context(context: RendezvousContext | None) -> _Using:

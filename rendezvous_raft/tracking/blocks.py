@@ -6,6 +6,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from rendezvous_raft.context import DecoratingBlock
+
 suppressed: ContextVar[bool] = ContextVar("rendezvous_suppressed", default=False)
 """Whether the caller is within `suppress`."""
 _tracked: ContextVar[tuple[set[str], ...]] = ContextVar("rendezvous_tracked", default=())
@@ -13,18 +15,26 @@ _tracked: ContextVar[tuple[set[str], ...]] = ContextVar("rendezvous_tracked", de
 _confirmed: ContextVar[bool] = ContextVar("rendezvous_confirmed", default=False)
 
 
-@contextmanager
-def confirm_writes() -> Generator[None]:
+class _Switch(DecoratingBlock):
+    """Sets a variable to True within a block."""
+
+    def __init__(self, variable: ContextVar[bool]) -> None:
+        self._variable = variable
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(True)
+
+    def __exit__(self, *_: object) -> None:
+        self._variable.reset(self._token)
+
+
+def confirm_writes() -> _Switch:
     """Makes each write in the block wait until its branch is registered.
 
     Use it where somebody reads the data without the context of the request, for example in another
     request. If the registration fails, the write raises its error, although the data exists.
     """
-    token = _confirmed.set(True)
-    try:
-        yield
-    finally:
-        _confirmed.reset(token)
+    return _Switch(_confirmed)
 
 
 def is_confirming() -> bool:
@@ -32,17 +42,12 @@ def is_confirming() -> bool:
     return _confirmed.get()
 
 
-@contextmanager
-def suppress() -> Generator[None]:
+def suppress() -> _Switch:
     """Turns the instrumentation off within the block: writes are not tracked, reads do not wait.
 
     Use it for data that needs no consistency, or to read what happens to be there.
     """
-    token = suppressed.set(True)
-    try:
-        yield
-    finally:
-        suppressed.reset(token)
+    return _Switch(suppressed)
 
 
 def is_suppressed() -> bool:

@@ -30,6 +30,7 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.errors import InvalidArgument, LimitExceeded
 from rendezvous_raft.protocol.limits import CONTEXT_BYTES_MAX
+from rendezvous_raft.tracking.blocks import confirm_writes, is_confirming, is_suppressed, suppress
 from rendezvous_raft.types import identity_text
 
 ids = st.text(string.ascii_letters + string.digits + "_.:/@-", min_size=1, max_size=40)
@@ -516,3 +517,15 @@ def test_each_call_of_a_decorated_function_gets_its_own_session():
 
     assert [handle(7), handle(9)] == [3, 3]
     assert current_context() is None
+
+
+async def test_a_decorated_coroutine_function_runs_within_the_blocks():
+    @use_context(RendezvousContext("r1"))
+    @confirm_writes()
+    @suppress()
+    async def handle():
+        await asyncio.sleep(0)
+        return current_context().request_id, is_confirming(), is_suppressed()
+
+    assert await asyncio.gather(handle(), handle()) == [("r1", True, True)] * 2
+    assert (current_context(), is_confirming(), is_suppressed()) == (None, False, False)

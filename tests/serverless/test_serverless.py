@@ -261,14 +261,15 @@ def test_warm_calls_share_a_connection_until_it_may_be_lost(
         assert len(connections) == 2
 
 
-MODULES_MAX = 40
-"""Modules of this package that a cold start may load."""
+MODULES_MAX = 32
+"""Modules of this package that a cold start may load, not counting the packages above them."""
 
 
 def test_a_cold_start_loads_only_the_client() -> None:
     program = "import sys, rendezvous_raft.serverless; print(*sys.modules)"
     done = subprocess.run(
         [sys.executable, "-I", "-c", f"import sys; sys.path[:0] = {sys.path!r}; {program}"],
+        env={"RENDEZVOUS_ENDPOINTS": "127.0.0.1:1"},  # as in a function; it loads the settings
         capture_output=True,
         text=True,
         check=True,
@@ -281,11 +282,11 @@ def test_a_cold_start_loads_only_the_client() -> None:
     }
     assert foreign <= {"google", "rendezvous_raft", "typing_extensions"}
     own = [name for name in loaded if name.startswith("rendezvous_raft")]
-    assert len(own) <= MODULES_MAX
+    assert len(set(own) - {name.rpartition(".")[0] for name in own}) <= MODULES_MAX
     parts = {name.split(".")[1] for name in own if "." in name}
     assert parts <= {
         "_proto", "client", "context", "errors", "propagation", "protocol", "serverless",
-        "tracking", "types",
+        "settings", "tracking", "types",
     }  # fmt: skip
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -153,10 +154,8 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
 def loaded_after(statement: str) -> set[str]:
     program = f"import sys; {statement}; print(*sys.modules)"
-    run = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True
-    )
-    return set(run.stdout.split())
+    env = {name: text for name, text in os.environ.items() if not name.startswith("RENDEZVOUS_")}
+    return set(subprocess.check_output([sys.executable, "-c", program], env=env, text=True).split())
 
 
 HEAVY = {"pysyncobj", "pydantic", "rich", "msgpack", "uvloop", "aiohttp", "structlog", "click"}

@@ -209,13 +209,13 @@ def check_message(message: dict[str, Any]) -> None:
     if checks is None:
         raise FrameError(f"unknown message type {kind!r}")
     for name, type_, is_newer, is_log_term, is_unlimited in checks:
-        value: Any = message.get(name)
+        value = message.get(name)
         # `type` and not `isinstance`, because a bool is an int to Python.
         if type(value) is not type_:
             is_possible = is_newer and name not in message
         elif type_ is int:
             highest = message["term"] if is_log_term else NUMBER_MAX
-            is_possible = value >= 0 and (is_unlimited or value <= highest)
+            is_possible = message[name] >= 0 and (is_unlimited or message[name] <= highest)
         else:
             is_possible = type_ is bool or _is_possible(name, value)
         if not is_possible:
