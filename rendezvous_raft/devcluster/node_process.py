@@ -128,7 +128,7 @@ async def fetch_page(address: str, path: str) -> tuple[int, str]:
     """
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            status, body = await get_page(address, path)
+            status, body = await get_page(address, path, needs_length=False)
     except TimeoutError:
         raise TimeoutError(f"no answer within {ANSWER_TIMEOUT_S:g} s") from None
     return status, body.decode("utf-8", errors="replace").strip()

@@ -17,11 +17,12 @@ class NotHttp(ValueError):
 
 
 async def get_page(
-    address: str, path: str, context: ssl.SSLContext | None = None
+    address: str, path: str, context: ssl.SSLContext | None = None, *, needs_length: bool = True
 ) -> tuple[int, bytes]:
     """Returns the status and the whole body of a page.
 
-    Uses no proxy and follows no redirect. The caller limits the time.
+    Uses no proxy and follows no redirect. The caller limits the time. Without `needs_length`, a
+    body may also end with its connection, as that of etcd does. Nobody then notices a cut.
 
     Raises:
         OSError: There is no connection.
@@ -43,6 +44,11 @@ async def get_page(
         if status[1] == b"426":  # a port with TLS says so in one short answer without a length
             return 426, await reader.read(1024)
         length = re.search(rb"\r\ncontent-length: *(\d{1,12})\r\n", head, re.IGNORECASE)
+        if length is None and not needs_length:
+            try:
+                await reader.readexactly(PAGE_BYTES_MAX + 1)
+            except asyncio.IncompleteReadError as end:
+                return int(status[1]), end.partial
         if length is None or int(length[1]) > PAGE_BYTES_MAX:
             raise ValueError(f"{path} states no length, or more than {PAGE_BYTES_MAX} bytes")
         return int(status[1]), await reader.readexactly(int(length[1]))
