@@ -10,6 +10,7 @@ from collections import Counter
 
 from rendezvous_raft.core.model import (
     REQUEST_BYTES,
+    TEMPLATE_BYTES,
     Branch,
     State,
     bytes_of_branch,
@@ -116,7 +117,7 @@ def _check_sharing(state: State) -> list[str]:
     if region_sets != {shared: shared.templates for shared in state.region_sets.values()}:
         broken.append("the combinations of regions differ from the branches")
     size = REQUEST_BYTES * len(state.requests) + sum(map(bytes_of_branch, branches))
-    size += sum(map(bytes_of_regions, state.region_sets))
+    size += TEMPLATE_BYTES * len(templates) + sum(map(bytes_of_regions, state.region_sets))
     if size != state.bytes_of_requests:
         broken.append("the estimated memory differs from the requests")
     return broken

@@ -41,6 +41,8 @@ REQUEST_BYTES = 650
 """Estimated memory of a request without branches, with its place in every index."""
 BRANCH_BYTES = 487
 """Estimated memory of a branch with empty ids and no names, with its place in every index."""
+TEMPLATE_BYTES = 600
+"""Estimated memory of a template, with its key and the queue that its service may need."""
 UNPACKED_MAX = 2_000
 """The most recently settled requests stay unpacked: waits and further writes come soon."""
 PACKED_BRANCHES_MAX = 32
@@ -346,6 +348,7 @@ class State:
         # Names need not be ASCII.
         names_bytes = service.__sizeof__() + tag.__sizeof__() + zone.__sizeof__()
         region_set.templates += 1
+        self.bytes_of_requests += TEMPLATE_BYTES
         made = self.templates[key] = Template(
             key,
             service,
@@ -364,6 +367,7 @@ class State:
 
     def _drop_template(self, template: Template) -> None:
         del self.templates[template.key]
+        self.bytes_of_requests -= TEMPLATE_BYTES
         region_set = template.region_set
         region_set.templates -= 1
         if not region_set.templates:

@@ -194,6 +194,7 @@ def application(cell, request, tmp_path, stores, quiet_environment):
     if cell.has_cluster:
         node = request.getfixturevalue("rendezvous_server")
         environment |= {"RENDEZVOUS_ENDPOINTS": node.address, "RENDEZVOUS_REGION": "us"}
+        environment["RENDEZVOUS_REGISTER_ALL"] = "true"  # the test looks for the branches
     if "rendezvous_raft" not in command_of(cell):
         environment["RENDEZVOUS_AUTO"] = "1"
     with socket.create_server((HOST, 0)) as listener, (tmp_path / "log").open("w") as log:

@@ -713,6 +713,7 @@ def test_a_driver_that_no_rule_covers_is_reported(table, tmp_path):
 @using(["psycopg", "psycopg2", *MYSQL])
 def test_django_needs_no_change(rig, tmp_path):
     (tmp_path / "rendezvous-rules.toml").write_text(
+        "register_all = true\n"
         f"[[{'mysql' if rig.servers.is_mysql else 'postgres'}]]\n"
         'service = "shop"\nregions = ["us"]\ntimeout = 0.5\n[[receive]]\nstart_requests = true\n'
     )

@@ -450,6 +450,7 @@ def check_the_life_of_a_shard(directory: Path) -> None:
 def test_kubernetes_accepts_all_objects_and_an_upgrade_keeps_the_roles(tmp_path: Path) -> None:
     plain = tmp_path / "plain"  # a chart only to hand the plain manifests to the API server
     shutil.copytree(HELM.parent / "kubernetes", plain / "templates")
+    (plain / "templates" / "README.md").unlink()
     (plain / "Chart.yaml").write_text("{apiVersion: v2, name: plain, version: 1.0.0}", "utf-8")
     assert "unknown field" not in helm("install", "log", str(plain), "--create-namespace").stderr
     chart = str(HELM / "rendezvous")
