@@ -155,7 +155,7 @@ def templates_of(packed: Packed) -> tuple[Template, ...]:
 class Requests(Mapping[RequestId, Request]):
     """The requests of a state by their id, in registration order. Packed ones come as copies.
 
-    The three orders of the state hold the requests, so this needs no table of its own.
+    The three orders of the state hold the requests, so this needs no separate table.
     """
 
     __slots__ = ("_open", "_order", "_overdue", "_settled")

@@ -1,6 +1,6 @@
 """Shows that the markers of instrumented writes stay small without an operator.
 
-Each write is a request of its own, on a real server. Redis gets a key for each concurrent writer
+Each write is a separate request, on a real server. Redis gets a key for each concurrent writer
 and each ten minutes. The rows in PostgreSQL are the writes of the last hour, which this benchmark
 shortens to seconds within its process.
 """
