@@ -400,12 +400,19 @@ class LogReplicator:
         )
 
     def submit(
-        self, commands: Sequence[Command], *, deadline_s: float, may_delay: bool = False
+        self,
+        commands: Sequence[Command],
+        *,
+        deadline_s: float,
+        may_delay: bool = False,
+        parts: int = 1,
     ) -> Submitted[Applied]:
         """See `Replicator.submit`."""
         if self._halted is not None:
             raise errors.NotReady(f"the node has halted: {self._halted}")
-        return self._commits.submit(map(encode_command, commands), deadline_s, may_delay=may_delay)
+        return self._commits.submit(
+            commands, deadline_s, encode=encode_command, may_delay=may_delay, parts=parts
+        )
 
     async def read_barrier(self, *, deadline_s: float) -> None:
         """See `Replicator.read_barrier`."""

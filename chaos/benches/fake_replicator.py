@@ -42,6 +42,9 @@ class Proposal:
     def withdraw(self, place: int) -> None:
         """Does nothing, because the command has been sent."""
 
+    def reduce(self, command: Command) -> None:
+        """Does nothing, for the same reason."""
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -201,12 +204,18 @@ class FakeReplicator:
         )
 
     def submit(
-        self, commands: Sequence[Command], *, deadline_s: float, may_delay: bool = False
+        self,
+        commands: Sequence[Command],
+        *,
+        deadline_s: float,
+        may_delay: bool = False,
+        parts: int = 1,
     ) -> Proposal:
         """See `Replicator.submit`. Takes one command, so that a test decides about each.
 
         A proposal stays in flight after its caller gave up.
         """
+        del parts
         command = commands[0]
         self.proposed.append(command)
         loop = asyncio.get_running_loop()

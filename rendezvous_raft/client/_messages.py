@@ -127,7 +127,7 @@ def fill_branch(
     )
     branch.service = spec.service or ""
     if spec.regions is not None:  # pyright: ignore[reportUnnecessaryComparison]
-        branch.regions.extend(check_names("regions", spec.regions))
+        branch.MergeFromString(_regions_field(*check_names("regions", spec.regions)))
     if spec.monitored is not None:  # pyright: ignore[reportUnnecessaryComparison]
         branch.monitored = spec.monitored
     if zone := (session and session.zone) if spec.zone is None else spec.zone:
@@ -139,6 +139,11 @@ def fill_branch(
     if spec.locator:
         branch.locator = spec.locator
     return branch_id
+
+
+@lru_cache(maxsize=64)
+def _regions_field(*regions: str) -> bytes:
+    return pb.BranchSpec(regions=regions).SerializeToString()
 
 
 def freshness(

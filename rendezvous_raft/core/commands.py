@@ -36,9 +36,11 @@ GROUPS_VERSION = 2
 EVIDENCE_VERSION = 3
 """The first command version that remembers the past, looks up branches and announces names."""
 SHARDS_VERSION = 4
-"""The first command version with shards. Only the first command for shards activates it."""
+"""The first command version with shards."""
 WRITERS_VERSION = 5
-"""The first command version that names callers. Only a cluster with roles activates it."""
+"""The first command version that names callers."""
+BATCHES_VERSION = 6
+"""The first command version that registers for several requests at once."""
 
 
 @value
@@ -99,6 +101,29 @@ class RegisterBranches:
     at_ms: int
     caller: str = ""
     """Becomes the writer of the new branches. Empty: not known."""
+
+
+@value
+class RegisterMany:
+    """Several `RegisterBranches` with one id and one remembered result. See `batches.py`.
+
+    Each registration has its own revision, and succeeds or fails on its own.
+    """
+
+    command_id: CommandId
+    request_ids: tuple[RequestId, ...]
+    """The request of each registration."""
+    counts: tuple[int, ...]
+    """How many branches each registration has. 0: it was withdrawn, and has no effect."""
+    branch_ids: tuple[BranchId, ...]
+    """The branches of all registrations in turn."""
+    shape_numbers: tuple[int, ...]
+    """For each branch, its position in `shapes`."""
+    shapes: tuple[NewBranch, ...]
+    """What the branches are apart from their ids. So equal sets of regions stand only once."""
+    at_ms: int
+    caller: str = ""
+    """As in `RegisterBranches`."""
 
 
 @value
@@ -347,6 +372,7 @@ class Barrier:
 Command: TypeAlias = (
     RegisterRequest
     | RegisterBranches
+    | RegisterMany
     | RegisterNumbered
     | CloseBranches
     | BeginWait

@@ -40,7 +40,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, ClassVar
 
-from rendezvous_raft.core import evidence, hand_over, shards
+from rendezvous_raft.core import batches, evidence, hand_over, shards
 from rendezvous_raft.core.branch_validation import (
     fresh_branches,
     limit_exceeded,
@@ -71,6 +71,7 @@ from rendezvous_raft.core.commands import (
     Pulse,
     PutShard,
     RegisterBranches,
+    RegisterMany,
     RegisterNumbered,
     RegisterRequest,
     RenewMembers,
@@ -87,6 +88,7 @@ from rendezvous_raft.core.events import (
     RequestExpired,
     RequestOpened,
     RequestSettled,
+    RequestsOpened,
     WaitLeaseEnded,
     WaitLeaseRenewed,
 )
@@ -106,13 +108,14 @@ from rendezvous_raft.core.queries import (
     open_requests,
     remembers_from,
 )
-from rendezvous_raft.core.request import NO_DEPENDANTS
+from rendezvous_raft.core.request import NO_DEPENDANTS, Template
 from rendezvous_raft.core.results import (
     Applied,
     BranchesClosed,
     BranchesRegistered,
     CloseOutcome,
     LeaseChanged,
+    ManyRegistered,
     MembersChanged,
     NamesForgotten,
     Nothing,
@@ -137,6 +140,7 @@ from rendezvous_raft.types import (
 
 _REMEMBERED = (
     RegisterBranches,
+    RegisterMany,
     CloseBranches,
     RegisterRequest,
     RegisterNumbered,
@@ -177,7 +181,10 @@ class StateMachine:
 
     @property
     def revision(self) -> Revision:
-        """The number of applied commands, including rejected ones. An adoption skips some."""
+        """The number of applied commands, including rejected ones. An adoption skips some.
+
+        Each registration of a `RegisterMany` counts as a command.
+        """
         return self.state.revision
 
     def apply(self, command: Command) -> Applied:
@@ -187,25 +194,24 @@ class StateMachine:
         replica.
         """
         state = self.state
-        revision = state.revision = Revision(state.revision + 1)
+        state.revision = Revision(state.revision + 1)
         is_keyed = len(command.command_id) == KEYED_ID_BYTES
         answers = state.keyed_answers if is_keyed else state.answers
         known = answers.get(command.command_id)
         recent_ms = state.time_ms - self.limits.answer_ttl_ms
         if known is not None and (is_keyed or known.time_ms > recent_ms):
-            return Applied(revision, known.result)
+            return Applied(state.revision, known.result)
         if state.sharding is None:
             result, events = self._apply_by_kind[type(command)](self, command)
         else:
             result, events = self._apply_in_shard(state.sharding, command)
-            revision = state.revision  # an adoption raises it
         if isinstance(command, _REMEMBERED):
             # Rejections are kept too. The log may contain a proposal twice. If the first copy was
             # rejected, the caller knows that it had no effect, and the second must have none.
             answers.add(Answer(state.time_ms, command.command_id, result))
             # Two at a time, so that their number also falls again.
             state.answers.forget(recent_ms, 2)
-        return Applied(revision, result, events)
+        return Applied(state.revision, result, events)
 
     def _before_change(self, request: Request, branch: Branch | None) -> None:
         """Calls the watchers. Call it before every change of an existing request."""
@@ -277,6 +283,59 @@ class StateMachine:
         events += self._after_look_ups(opened) if state.look_ups else opened
         return BranchesRegistered(request_id, branch_ids, not fresh), tuple(events)
 
+    def _register_many(self, command: RegisterMany) -> _Answer:
+        """Applies the registrations in turn. Those that begin a request need the fewest checks."""
+        state, first, end = self.state, self.state.revision, 0
+        sharding, expired = state.sharding, state.expired_requests or ()
+        are_plain = batches.are_branches_plain(state, self.limits, command)
+        templates: dict[int, Template] = {}
+        opened: list[Branch] = []
+        events: list[Event] = []
+        unusual: list[tuple[int, Any]] = []
+        for place, request_id in enumerate(command.request_ids):
+            state.revision = Revision(first + place)
+            positions = range(end, end := end + command.counts[place])
+            if not positions:
+                continue
+            if sharding is not None and not shards.owns(sharding, request_id):
+                unusual.append((place, Rejected(Reason.WRONG_SHARD, request_id)))
+            elif are_plain and request_id not in state.requests and request_id not in expired:
+                if not opened:
+                    events.append(RequestsOpened(opened))
+                self._begin_request(command, request_id, positions, templates, opened)
+            else:
+                result, more = self._register_branches(batches.part(command, request_id, positions))
+                if not isinstance(result, BranchesRegistered) or result.already_existed:
+                    unusual.append((place, result))
+                events += more
+                opened = []
+        return ManyRegistered(first, tuple(unusual)), tuple(events)
+
+    def _begin_request(
+        self,
+        command: RegisterMany,
+        request_id: RequestId,
+        positions: range,
+        templates: dict[int, Template],
+        opened: list[Branch],
+    ) -> None:
+        """Adds a new request with plain branches, and appends these to `opened`."""
+        state, at_ms = self.state, command.at_ms
+        request = self._add_request(request_id, at_ms, is_expired=False)
+        state.open_order[request_id] = request
+        for at in positions:
+            number = command.shape_numbers[at]
+            shape, template = command.shapes[number], templates.get(number)
+            if template is None:
+                writer = command.caller and self._stored_name(command.caller)
+                template = templates[number] = state.template_for(shape, writer)
+            sequence = state.branch_sequence = state.branch_sequence + 1
+            branch = state.add_branch(
+                request, command.branch_ids[at], shape, template, at_ms, state.revision, sequence
+            )
+            state.add_open(branch, template.region_set)
+            opened.append(branch)
+
     def _register_numbered(self, command: RegisterNumbered) -> _Answer:
         state, request_id, after = self.state, command.request_id, None
         if not request_id:
@@ -308,10 +367,13 @@ class StateMachine:
     ) -> BranchOpened:
         state = self.state
         sequence = state.branch_sequence = state.branch_sequence + 1
-        branch = state.add_branch(request, new, writer, at_ms, state.revision, sequence)
+        template = state.template_for(new, writer)
+        branch = state.add_branch(
+            request, new.branch_id, new, template, at_ms, state.revision, sequence
+        )
         if new.parent_branch_id:
             state.link_to_parent(request, branch)
-        state.add_open(branch, branch.template.region_set)
+        state.add_open(branch, template.region_set)
         return BranchOpened(
             request.request_id,
             new.branch_id,
@@ -817,6 +879,7 @@ class StateMachine:
     _apply_by_kind: ClassVar[dict[type, Callable[[StateMachine, Any], _Answer]]] = {
         RegisterRequest: _register_request,
         RegisterBranches: _register_branches,
+        RegisterMany: _register_many,
         RegisterNumbered: _register_numbered,
         CloseBranches: _close_branches,
         BeginWait: _begin_wait,

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, Result
+from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, ManyRegistered, Result
 from rendezvous_raft.types import CommandId, value
 
 PAGE_IDS_MAX = 1_000
@@ -164,4 +164,6 @@ class Answers:
 def _bytes_of(result: Result) -> int:
     if isinstance(result, BranchesRegistered):
         return 400 + 100 * len(result.branch_ids)
+    if isinstance(result, ManyRegistered):
+        return 400 + sum(_bytes_of(one) for _, one in result.unusual)
     return 400 + 8 * len(result.outcomes) if isinstance(result, BranchesClosed) else 400

@@ -289,25 +289,29 @@ class State:
             for branch in earlier.branches:
                 self.branch_index[branch.branch_id] = request_id
 
-    def add_branch(
-        self,
-        request: Request,
-        new: NewBranch,
-        writer: str,
-        at_ms: int,
-        revision: Revision,
-        sequence: int,
-    ) -> Branch:
-        """Adds a branch that is open everywhere to its request and to the index of branches."""
+    def template_for(self, new: NewBranch, writer: str) -> Template:
+        """Returns the template of a branch, which the caller must add next."""
         region_set = self._last_region_set
         if region_set is None or new.regions is not self._last_regions:
             region_set = self.region_sets.get(new.regions) or self._add_region_set(new.regions)
             self._last_regions, self._last_region_set = new.regions, region_set
         # The hash of an enum member is slow, and so is its property `value`.
         key = new.service, new.tag, new.zone, new.kind._value_, region_set, new.monitored, writer
-        template = self.templates.get(key) or self._add_template(new, region_set, writer)
+        return self.templates.get(key) or self._add_template(new, region_set, writer)
+
+    def add_branch(
+        self,
+        request: Request,
+        branch_id: BranchId,
+        shape: NewBranch,
+        template: Template,
+        at_ms: int,
+        revision: Revision,
+        sequence: int,
+    ) -> Branch:
+        """Adds a branch that is open everywhere to its request and to the index of branches."""
         template.branches += 1
-        branch_id, locator = new.branch_id, new.locator
+        locator = shape.locator
         # Positional arguments are much faster than keywords.
         branch = Branch(
             branch_id,
@@ -315,9 +319,9 @@ class State:
             template.service,
             template.tag,
             template.kind,
-            region_set.regions,
+            template.region_set.regions,
             template.zone,
-            new.parent_branch_id,
+            shape.parent_branch_id,
             template.monitored,
             template.locator if locator == template.locator else locator,
             at_ms,

@@ -60,6 +60,16 @@ class BranchesRegistered:
     already_existed: bool
 
 
+@value
+class ManyRegistered:
+    """The result of `RegisterMany`. A registration that is not `unusual` has added its branches."""
+
+    first: Revision
+    """The revision of the first registration. Each later one has the next revision."""
+    unusual: tuple[tuple[int, Rejected | BranchesRegistered], ...] = ()
+    """The place and the result of each registration that was rejected, or added nothing."""
+
+
 class CloseOutcome(enum.Enum):
     """The outcome of one item of `CloseBranches`."""
 
@@ -131,6 +141,7 @@ Result: TypeAlias = (
     Rejected
     | RequestRegistered
     | BranchesRegistered
+    | ManyRegistered
     | BranchesClosed
     | LeaseChanged
     | MembersChanged

@@ -441,6 +441,9 @@ def _result_fields(result: Result) -> Row:
         case r.BranchesRegistered():
             ids = list(result.branch_ids)
             return ["branches", result.request_id, ids, result.already_existed]
+        case r.ManyRegistered():
+            unusual = [[place, _result_fields(one)] for place, one in result.unusual]
+            return ["many", result.first, unusual]
         case r.BranchesClosed():
             return ["closes", [outcome.value for outcome in result.outcomes]]
         case r.Nothing():
@@ -577,7 +580,8 @@ def _load_branch(state: State, request: Request, fields: list[Any]) -> None:
     zone, parent, monitored, locator, at_ms, revision, sequence = middle
     content = _KINDS[kind], tuple(regions), zone, parent, monitored, locator
     new = NewBranch(branch_id, service, tag, *content)
-    branch = state.add_branch(request, new, writer, at_ms, revision, sequence)
+    template = state.template_for(new, writer)
+    branch = state.add_branch(request, branch_id, new, template, at_ms, revision, sequence)
     branch.open_mask = int.from_bytes(open_mask, "big")
     branch.closed_at_ms = closed_at_ms and list(closed_at_ms)
     if ended_by:
@@ -605,6 +609,9 @@ def _load_result(fields: list) -> Result:  # type: ignore[type-arg]
             return r.RequestRegistered(request_id, created)
         case ["branches", request_id, branch_ids, existed]:
             return r.BranchesRegistered(request_id, tuple(branch_ids), existed)
+        case ["many", first, unusual]:
+            results: list[Any] = [(place, _load_result(one)) for place, one in unusual]
+            return r.ManyRegistered(first, tuple(results))
         case ["closes", outcomes]:
             return r.BranchesClosed(tuple(CloseOutcome(value) for value in outcomes))
         case ["nothing"]:

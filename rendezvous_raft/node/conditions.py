@@ -186,7 +186,7 @@ class Condition:
         doubt = absence.doubt_of_caller(
             state, self.request_id, self._caller, self.required_branches
         )
-        self.missing = [] if doubt else self._find_missing(state)
+        self.missing = self._find_missing(state) if self.required_branches and not doubt else []
         if self.missing and any(
             absence.predates_cluster(state, self.request_id, one, wall_ms) for one in self.missing
         ):
@@ -233,7 +233,8 @@ class Condition:
         return self.known
 
     def _find_unregistered(self, state: State) -> tuple[BranchId, ...]:
-        return tuple(queries.missing_branches(state, self.request_id, self.required_branches))
+        required = self.required_branches
+        return required and tuple(queries.missing_branches(state, self.request_id, required))
 
     def _count_arrivals(self, state: State, request: Request) -> None:
         """Notes whether a write has become visible that was not at the last evaluation."""
@@ -296,6 +297,8 @@ class Condition:
         return not self._early.covers_unregistered(branch_id, self.scope.region)
 
     def _find_open(self, state: State, request: Request, *, since: int) -> BranchId | None:
+        if not request.open_branches:
+            return None
         for branch in queries.open_in_scope(state, request, self.scope, since=since):
             if not self._is_released(branch):
                 return branch.branch_id

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import (
     EVIDENCE_VERSION,
-    WRITERS_VERSION,
     ActivateVersion,
     BeginPast,
     Pulse,
@@ -60,9 +59,7 @@ class Housekeeping:
         groups: GroupKeeper,
         names: Names,
         set_stalled: Callable[[str | None], None],
-        has_roles: bool = False,
     ) -> None:
-        self._has_roles = has_roles
         self._replicator = replicator
         self._limits = limits
         self._clock = clock
@@ -146,10 +143,7 @@ class Housekeeping:
 
     async def _upgrade(self, status: ClusterStatus, deadline_s: float) -> None:
         """Activates the newest version of commands that all members know, and its memory (T6)."""
-        # A single cluster keeps its formats, so `shards.py` activates the version with shards.
-        version = min(status.command_version, EVIDENCE_VERSION)
-        if self._has_roles and status.command_version >= WRITERS_VERSION:
-            version = WRITERS_VERSION
+        version = status.command_version
         if version > self._replicator.state.state.version:
             activate = ActivateVersion(self._ids.command_id(), version)
             await self._replicator.propose(activate, deadline_s=deadline_s)

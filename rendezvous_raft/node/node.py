@@ -7,21 +7,20 @@ modules. `Node` tells them what each batch of applied commands changed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import cast
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import (
-    WRITERS_VERSION,
     Barrier,
     Close,
     CloseBranches,
     Command,
     ForgetNames,
-    NewBranch,
-    RegisterBranches,
     RegisterNumbered,
     RegisterRequest,
     Scope,
@@ -35,6 +34,7 @@ from rendezvous_raft.core.events import (
     RequestExpired,
     RequestOpened,
     RequestSettled,
+    RequestsOpened,
     WaitLeaseRenewed,
 )
 from rendezvous_raft.core.machine import StateMachine
@@ -86,13 +86,14 @@ from rendezvous_raft.node.ports import (
     NodeObserver,
     Replicator,
 )
+from rendezvous_raft.node.registrations import Begun, Registrations
 from rendezvous_raft.node.rejections import wrong_shard
 from rendezvous_raft.node.request_stream import RequestStreams
 from rendezvous_raft.node.shards import Shards
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.node.urgency import Urgency
-from rendezvous_raft.node.writes import Write, Writes
-from rendezvous_raft.protocol.limits import REGIONS_PER_CALL_MAX, NodeLimits
+from rendezvous_raft.node.writes import Writes
+from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.types import (
     ALL_REGIONS,
@@ -114,6 +115,7 @@ BRANCHES_OF_SHORT_READ_MAX = 100
 NAMES_COUNTED_MAX = 1_000
 """Regions and groups with counts of their own in the statistics. Clients choose the names, and
 every health check and scrape reads the statistics."""
+_service_of = attrgetter("service")
 
 
 class Node(ClusterMember[StateMachine, Command, Applied]):
@@ -134,7 +136,6 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         limits: NodeLimits,
         observer: NodeObserver,
         early_release: bool = True,
-        has_roles: bool = False,
     ) -> None:
         super().__init__(
             name=name, region=region, replicator=replicator, clock=clock, ids=ids, limits=limits
@@ -143,6 +144,9 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self._admission = admission = Admission(limits, observer)
         self._writes = Writes(replicator, clock, admission, observer)
         self.shards = Shards(replicator, clock, ids, admission, self._writes)
+        self._registrations = Registrations(
+            replicator, clock, ids, limits, admission, self.shards, self._writes
+        )
         self._place = (HOME, False)
         """The name of the shard and whether it was sealed, when the node last looked."""
         self._digests = Digests(replicator, clock)
@@ -181,11 +185,11 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             early=early,
         )
         self.overview = Overview(replicator, clock, waits, self._subscriptions, self._descriptions)
-        self._housekeeping = self._new_housekeeping(has_roles=has_roles)
+        self._housekeeping = self._new_housekeeping()
         self._housekeeping_task: asyncio.Task[None] | None = None
         replicator.set_listener(self._on_applied, self._on_state_replaced)
 
-    def _new_housekeeping(self, *, has_roles: bool) -> Housekeeping:
+    def _new_housekeeping(self) -> Housekeeping:
         return Housekeeping(
             replicator=self.replicator,
             limits=self.limits,
@@ -196,7 +200,6 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             groups=self._groups,
             names=self.names,
             set_stalled=self._set_stalled,
-            has_roles=has_roles,
         )
 
     # Start and shutdown
@@ -258,8 +261,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self, request_id: RequestId, *, deadline_s: float
     ) -> tuple[RequestRegistered, Revision]:
         """Registers a request without branches (W1)."""
-        self.shards.refuse_foreign(request_id)
-        self._admission.refuse_growth(self.replicator)
+        self._registrations.admit(request_id, ())
         command = RegisterRequest(self.ids.command_id(), request_id, self.clock.wall_ms())
         result, revision = await self._propose(command, deadline_s)
         return cast("RequestRegistered", result), revision
@@ -275,7 +277,8 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         patience_end_s = min(self.clock.monotonic_s() + patience_s, deadline_s)
         while True:
             try:
-                command = self._command_for(registration, self.clock.wall_ms())
+                self._registrations.admit(registration.request_id, registration.branches)
+                command = self._registrations.command_for(registration)
                 result, revision = await self._propose(
                     command, deadline_s, may_delay=registration.may_delay
                 )
@@ -286,50 +289,17 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
 
     def begin_registrations(
         self, registrations: Sequence[BranchRegistration], deadline_s: float
-    ) -> Iterator[Write | errors.RendezvousError]:
+    ) -> Begun:
         """Proposes registrations together, without waiting for parents. Each ends on its own.
 
-        Yields what `Writes.begin_all` yields. The results are `BranchesRegistered`.
+        The results are `BranchesRegistered`.
         """
-        commands: list[Command] = []
-        now_ms, may_delay = self.clock.wall_ms(), all(one.may_delay for one in registrations)
-        for registration in registrations:
-            try:
-                commands.append(self._command_for(registration, now_ms))
-            except errors.RendezvousError as error:
-                yield from self._writes.begin_all(commands, deadline_s, may_delay=may_delay)
-                commands = []
-                yield error
-        yield from self._writes.begin_all(commands, deadline_s, may_delay=may_delay)
-
-    def _command_for(self, registration: BranchRegistration, now_ms: int) -> RegisterBranches:
-        """Returns the command of one attempt, unless this node refuses the registration."""
-        branches, caller = registration.branches, registration.caller
-        _check_regions(branches)
-        self.shards.refuse_foreign(registration.request_id)
-        self._admission.refuse_growth(self.replicator)
-        return RegisterBranches(
-            self.ids.command_id(),
-            registration.request_id,
-            branches,
-            now_ms,
-            caller and self._storable(caller),
-        )
+        return self._registrations.begin(registrations, deadline_s)
 
     @property
     def stores_callers(self) -> bool:
-        """Whether every member can apply a command that names its caller.
-
-        The leader takes up to a second to activate the version. Branches of that second need their
-        writers too, so it is enough that all members are known to support it.
-        """
-        return (
-            self.replicator.state.state.version >= WRITERS_VERSION
-            or self.replicator.status().command_version >= WRITERS_VERSION
-        )
-
-    def _storable(self, caller: str) -> str:
-        return caller if caller and self.stores_callers else ""
+        """Whether every member can apply a command that names its caller."""
+        return self._registrations.stores_callers
 
     async def _parents_appear(self, registration: BranchRegistration, end_s: float) -> bool:
         """Blocks until every parent is registered, and returns False if `end_s` comes first.
@@ -353,16 +323,14 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
 
         The result contains the ids. A retry with the same command id gets the first result again.
         """
-        _check_regions(registration.branches)
-        self.shards.refuse_foreign(registration.request_id)
-        self._admission.refuse_growth(self.replicator)
+        self._registrations.admit(registration.request_id, registration.branches)
         command = RegisterNumbered(
             registration.command_id or self.ids.command_id(),
             registration.request_id,
             registration.prefix,
             registration.branches,
             self.clock.wall_ms(),
-            self._storable(registration.caller),
+            self._registrations.storable(registration.caller),
         )
         result, revision = await self._propose(command, deadline_s)
         return cast("RequestRegistered | BranchesRegistered", result), revision
@@ -437,7 +405,10 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         guard = closing.guard
         if guard is not None and all(guard.allows(one, None) is False for one in closing.closes):
             return
-        if not any(one in state.expired_branches or one in state.look_ups for one in branch_ids):
+        expired = state.expired_branches or ()
+        if state.look_ups.keys().isdisjoint(branch_ids) and not any(
+            map(expired.__contains__, branch_ids)
+        ):
             end_s = now_s + min(closing.await_registration_s, (deadline_s - now_s) / 2)
             await self._awaited_branches.wait_any(
                 branch_ids, end_s, is_urgent=not closing.may_delay
@@ -507,7 +478,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
     ) -> tuple[list[CloseOutcome], Revision]:
         command_id = closing.command_id or self.ids.command_id()
         command = CloseBranches(
-            command_id, closes, self.clock.wall_ms(), self._storable(closing.caller)
+            command_id, closes, self.clock.wall_ms(), self._registrations.storable(closing.caller)
         )
         result, revision = await self._propose(command, deadline_s, may_delay=closing.may_delay)
         return list(cast("BranchesClosed", result).outcomes), revision
@@ -813,11 +784,14 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
                             awaited.wake(event.branch_id, event.request_id)
                         if event.request_id in parked:
                             wakes.add(event.request_id, event.branch_id)
+                    case RequestSettled():
+                        pass
+                    case RequestsOpened():
+                        self._pass_on_new_requests(event.branches, opened, wakes)
+                        continue
                     case RequestOpened():
                         if event.request_id in parked:
                             wakes.requests[event.request_id] = None
-                    case RequestSettled():
-                        pass
                     case WaitLeaseRenewed():
                         wakes.leases[event.lease_id] = None
                         if not event.begun:
@@ -839,6 +813,25 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self._waits.wake(wakes)
         for group in changed_groups:
             self._subscriptions.group_changed(group)
+
+    def _pass_on_new_requests(
+        self, branches: list[Branch], opened: dict[Service, int], wakes: Wakes
+    ) -> None:
+        """Does for `RequestsOpened` what the single events would, as far as anybody listens."""
+        for service, count in Counter(map(_service_of, branches)).items():
+            opened[service] = opened.get(service, 0) + count
+        if self._subscriptions.services:
+            self._subscriptions.branches_opened(branches)
+        parked, watched = self._waits.parked_requests, self._request_streams.watched_requests
+        awaited, is_awaited = self._awaited_branches, self._awaited_branches.has_calls
+        for branch in branches if parked or watched or is_awaited else ():
+            request_id = branch.request_id
+            if is_awaited:
+                awaited.wake(branch.branch_id, request_id)
+            if request_id in parked:
+                wakes.requests[request_id] = None
+            if request_id in watched:
+                self._request_streams.changed(request_id)
 
     def _end_foreign_calls(self) -> None:
         """Ends the parked calls when the cluster becomes a shard, and when it is sealed."""
@@ -884,19 +877,6 @@ def _partly_closed(error: errors.RendezvousError, revision: Revision) -> errors.
         " which is safe",
         revision=revision,
     )
-
-
-def _check_regions(branches: Sequence[NewBranch]) -> None:
-    """Raises `LimitExceeded` if the branches of a call have too many regions together."""
-    count = 0
-    for branch in branches:
-        count += len(branch.regions)
-    if count > REGIONS_PER_CALL_MAX:
-        raise errors.LimitExceeded(
-            f"branches: one call may register at most {REGIONS_PER_CALL_MAX} regions, counted for"
-            f" each branch, not {count}; nothing was changed. Use several calls",
-            details={"limit": "regions_per_call_max", "value": str(count), "field": "branches"},
-        )
 
 
 def _summarise(request: Request) -> RequestSummary:

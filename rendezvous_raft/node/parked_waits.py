@@ -529,6 +529,8 @@ class AwaitedBranches:
         self._clock = clock
         self._admission = admission
         self._futures: dict[BranchId | _FirstBranch, dict[asyncio.Future[None], None]] = {}
+        self._awaiting_first = 0
+        """The calls of `wait_first` in progress."""
         self._ended: errors.RendezvousError | None = None
 
     @property
@@ -562,16 +564,19 @@ class AwaitedBranches:
     async def wait_first(self, request_id: RequestId, end_s: float) -> bool:
         """Blocks until the request has a branch. Returns False if `end_s` comes first."""
         with self._admission.wait():
-            return self._has_branch(request_id) or await self._park(
-                (_FirstBranch(request_id),), end_s
-            )
+            self._awaiting_first += 1
+            try:
+                first = _FirstBranch(request_id)
+                return self._has_branch(request_id) or await self._park((first,), end_s)
+            finally:
+                self._awaiting_first -= 1
 
     def _has_branch(self, request_id: RequestId) -> bool:
         request = self._replicator.state.state.requests.get(request_id)
         return bool(request and request.branches)
 
     def _registered(self, branch_ids: Iterable[BranchId]) -> list[BranchId]:
-        branches = self._replicator.state.state.branches
+        branches = self._replicator.state.state.branch_index
         return [branch_id for branch_id in branch_ids if branch_id in branches]
 
     async def _park(
@@ -604,8 +609,10 @@ class AwaitedBranches:
 
     def wake(self, branch_id: BranchId, request_id: RequestId) -> None:
         """Wakes the calls that wait for this branch, which was just registered."""
-        self._wake(branch_id)
-        self._wake(_FirstBranch(request_id))
+        if branch_id in self._futures:
+            self._wake(branch_id)
+        if self._awaiting_first:
+            self._wake(_FirstBranch(request_id))
 
     def _wake(self, awaited: BranchId | _FirstBranch) -> None:
         for future in self._futures.pop(awaited, ()):

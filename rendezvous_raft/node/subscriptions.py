@@ -19,6 +19,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import TypeAlias
 
 from rendezvous_raft import errors
@@ -47,7 +49,6 @@ from rendezvous_raft.types import (
     BranchId,
     BranchKind,
     Region,
-    RequestId,
     Revision,
     Service,
     Tag,
@@ -66,6 +67,7 @@ CHANGES_READ_MAX = 1_000
 FEEDS_SCANNED_MAX = 4
 """A node usually has the monitors of one region. With so few feeds for a service, it asks which of
 them a branch concerns, and does not look up each region of the branch."""
+_GLOBAL = BranchKind.GLOBAL  # reading a member from its enum is slow in Python 3.11
 
 
 ReadPart: TypeAlias = "Callable[[int], tuple[list[BranchIsOpen], int | None]]"
@@ -201,6 +203,8 @@ class Subscriber:
         """After which branch it continues to read the open branches. None when it has read all."""
         self._reads_again = False
         """Whether it reads the open branches once more after that."""
+        self.takes_all = key.looks_up and not (key.tags or key.group)
+        """Whether every change concerns it, as is usual for a monitor."""
         self._tags = dict.fromkeys(key.tags)
         self._woken = asyncio.Event()
         self._error: errors.RendezvousError | None = None
@@ -465,6 +469,8 @@ class Subscriptions:
         """Reads the next changes. Returns those that the subscriber must know."""
         changes = subscriber.feed.read(subscriber.next, self._part_len(subscriber.key))
         subscriber.next += len(changes)
+        if subscriber.takes_all:
+            return [change.event for change in changes]
         return [change.event for change in changes if self._concerns(subscriber, change)]
 
     def _concerns(self, subscriber: Subscriber, change: Change) -> bool:
@@ -501,6 +507,14 @@ class Subscriptions:
             )
             sequence = self._sequence_of(event.branch_id, feeds)
             self._publish(feeds, Change(opened, event.tag, sequence, {}))
+
+    def branches_opened(self, branches: list[Branch]) -> None:
+        """Does the same for branches of the state that were registered together."""
+        for template, alike in groupby(branches, attrgetter("template")):
+            regions = template.region_set.regions
+            if template.is_listed and (feeds := self._feeds_of(template.service, regions)):
+                for branch in alike:
+                    self._publish(feeds, Change(_opened(branch), branch.tag, branch.sequence, {}))
 
     def branch_closed(self, event: BranchClosed, revision: Revision) -> None:
         """Tells the subscribers of the regions where a branch was closed."""
@@ -630,11 +644,11 @@ class Subscriptions:
 
 def _opened(branch: Branch) -> BranchIsOpen:
     return BranchIsOpen(
-        branch_id=branch.branch_id,
-        request_id=RequestId(branch.request_id),
-        tag=branch.tag,
-        locator=branch.locator,
-        registered_at_ms=branch.at_ms,
-        is_global=branch.kind is BranchKind.GLOBAL,
-        revision=branch.revision,
+        branch.branch_id,
+        branch.request_id,
+        branch.tag,
+        branch.locator,
+        branch.at_ms,
+        branch.kind is _GLOBAL,
+        branch.revision,
     )

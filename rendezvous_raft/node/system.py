@@ -17,9 +17,8 @@ _IN_NO_ID = re.compile(r"[^A-Za-z0-9_.-]")
 class SystemClock:
     """Reads the clocks of the operating system."""
 
-    def monotonic_s(self) -> float:
-        """Returns seconds from a clock that never jumps."""
-        return time.monotonic()
+    monotonic_s = staticmethod(time.monotonic)
+    """Returns seconds from a clock that never jumps. Without a method in between, to be quick."""
 
     def wall_ms(self) -> int:
         """Returns the wall clock in milliseconds since the epoch."""

@@ -1,7 +1,8 @@
 """Follows the writes of clients from their proposal to their results.
 
 The commands that arrive together are one `Write`. They share an admission, a deadline, a future and
-the updates of the metrics, and need no task. A single command is a batch of one.
+the updates of the metrics, and need no task. A single command is a batch of one. Registrations also
+share one command, and the write then stands for its parts.
 """
 
 from __future__ import annotations
@@ -12,8 +13,15 @@ from dataclasses import dataclass, field
 from typing import TypeAlias, cast
 
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import Command
-from rendezvous_raft.core.results import Applied, Rejected, Result
+from rendezvous_raft.core import batches
+from rendezvous_raft.core.commands import Command, RegisterMany
+from rendezvous_raft.core.results import (
+    Applied,
+    BranchesRegistered,
+    ManyRegistered,
+    Rejected,
+    Result,
+)
 from rendezvous_raft.node.admission import Admission
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
 from rendezvous_raft.node.rejections import rejection_error
@@ -55,6 +63,15 @@ class Writes:
                 commands = commands[write.count :]
                 yield write
 
+    def begin_many(self, command: RegisterMany, deadline_s: float, *, may_delay: bool) -> Write:
+        """Proposes registrations that the admission has room for. Raises as the engine does."""
+        count = len(command.request_ids)
+        submitted = self.replicator.submit(
+            (command,), deadline_s=deadline_s, may_delay=may_delay, parts=count
+        )
+        self.admission.proposal_begun(submitted.answer, count)
+        return Write(self, submitted, count, self.clock.monotonic_s(), command)
+
     def _begin_first(self, commands: list[Command], deadline_s: float, *, may_delay: bool) -> Write:
         admitted = commands[: self.admission.admit_proposal()]
         try:
@@ -74,6 +91,8 @@ class Write:
     _submitted: Submitted[Applied]
     count: int
     _started_s: float
+    _many: RegisterMany | None = None
+    """The only command, if the write stands for its parts."""
     _given_up: set[int] = field(default_factory=set)
 
     @property
@@ -88,8 +107,11 @@ class Write:
         self._report("cancelled", 1)
         if len(self._given_up) == self.count:
             self.answer.cancel()
-        else:
+        elif self._many is None:
             self._submitted.withdraw(place)
+        else:
+            self._many = batches.without(self._many, place)
+            self._submitted.reduce(self._many)
 
     async def result(self) -> tuple[Result, Revision]:
         """Blocks until the write of a single command is over, and returns its result.
@@ -122,8 +144,11 @@ class Write:
         if isinstance(error := answer.exception(), errors.RendezvousError):
             self._report(error.code, wanted)
             return [None if place in self._given_up else error for place in range(self.count)]
-        outcomes, rejected = [*answer.result()], 0
-        for place, applied in enumerate(answer.result()):
+        results = answer.result()
+        if self._many is not None:
+            results = _of_parts(self._many, cast("Applied", results[0]))
+        outcomes, rejected = [*results], 0
+        for place, applied in enumerate(results):
             if applied is None or place in self._given_up:
                 outcomes[place] = None
             elif isinstance(applied.result, Rejected):
@@ -150,3 +175,15 @@ class Write:
             writes = self._writes
             seconds = writes.clock.monotonic_s() - self._started_s
             writes.observer.proposal_done(outcome, seconds, count)
+
+
+def _of_parts(command: RegisterMany, applied: Applied) -> list[Applied | None]:
+    """Returns what each part would have got as a command of its own, without the events."""
+    result, branch_ids = cast("ManyRegistered", applied.result), command.branch_ids
+    unusual, end = dict(result.unusual), 0
+    results: list[Applied | None] = []
+    for place, request_id in enumerate(command.request_ids):
+        own = branch_ids[end : (end := end + command.counts[place])]
+        found = unusual.get(place) or BranchesRegistered(request_id, own, already_existed=False)
+        results.append(Applied(cast("Revision", result.first + place), found))
+    return results

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.types import NodeName, Region, RequestId, Revision, Role, Standing
@@ -150,6 +150,10 @@ class Submitted(Protocol[_ResultT]):
         """Gives up one command. The engine leaves it out, unless it has been sent already."""
         ...
 
+    def reduce(self, command: Any) -> None:
+        """Puts a command with one part less in place of the only one, unless that has been sent."""
+        ...
+
 
 class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
     """The engine: replicates commands, and applies committed ones to the local state in order.
@@ -223,12 +227,19 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
         ...
 
     def submit(
-        self, commands: Sequence[_CommandT_contra], *, deadline_s: float, may_delay: bool = False
+        self,
+        commands: Sequence[_CommandT_contra],
+        *,
+        deadline_s: float,
+        may_delay: bool = False,
+        parts: int = 1,
     ) -> Submitted[_ResultT]:
         """Proposes the first commands together: as many as an entry and the limits allow.
 
         Does not block. The errors of `propose` come from the answer, or at once. An error that
         comes at once concerns only the first command, and nothing was proposed.
+
+        With several `parts`, there is only one command, and it counts so often against the limits.
         """
         ...
 

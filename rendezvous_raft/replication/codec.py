@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 
 from rendezvous_raft.core.commands import (
+    BATCHES_VERSION,
     EVIDENCE_VERSION,
     GROUPS_VERSION,
     SHARDS_VERSION,
@@ -39,6 +40,7 @@ from rendezvous_raft.core.commands import (
     Pulse,
     PutShard,
     RegisterBranches,
+    RegisterMany,
     RegisterNumbered,
     RegisterRequest,
     RenewMembers,
@@ -54,7 +56,7 @@ from rendezvous_raft.replication.entries import Entry, read_entry
 from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.types import BranchKind
 
-COMMAND_VERSION = WRITERS_VERSION
+COMMAND_VERSION = BATCHES_VERSION
 """The highest command version that this software can apply. Each kind of command is encoded with
 the version that introduced it, so an older version can read every command that it knows."""
 WHOLE_MAX = 2**48
@@ -233,6 +235,22 @@ def _decode_branch(fields: tuple[Any, ...]) -> NewBranch:
     )
 
 
+def _decode_many(command_id: Any, *fields: Any) -> RegisterMany:
+    request_ids, counts, branch_ids, numbers, shapes, at_ms, caller = fields
+    if not (type(counts) is type(numbers) is tuple and {*map(type, counts + numbers)} <= {int}):
+        raise TypeError("the counts and the numbers of shapes are lists of whole numbers")
+    if not 0 < len(_texts(request_ids)) == len(counts) or min(counts + numbers) < 0:
+        raise ValueError("each registration needs a request, and no number may be negative")
+    if not sum(counts) == len(_texts(branch_ids)) == len(numbers):
+        raise ValueError("each branch needs a registration, an id and a shape")
+    if max(numbers, default=-1) >= len(shapes):
+        raise ValueError("a branch has an unknown shape")
+    shapes = tuple(map(_decode_branch, shapes))
+    return RegisterMany(
+        command_id, request_ids, counts, branch_ids, numbers, shapes, _whole(at_ms), _text(caller)
+    )
+
+
 def _decode_close(fields: tuple[Any, ...]) -> Close:
     branch_id, region, all_regions = fields
     if str is type(branch_id) is type(region) and type(all_regions) is bool:
@@ -251,6 +269,14 @@ _ENCODERS: dict[type, Callable[[Any], tuple[str, list[object]]]] = {
     RegisterBranches: lambda c: (
         "branches",
         [c.request_id, [*map(_encode_branch, c.branches)], c.at_ms],
+    ),
+    RegisterMany: lambda c: (
+        "many",
+        [
+            *(c.request_ids, c.counts, c.branch_ids, c.shape_numbers),
+            [*map(_encode_branch, c.shapes)],
+            c.at_ms,
+        ],
     ),
     RegisterNumbered: lambda c: (
         "numbered",
@@ -370,12 +396,17 @@ _DECODERS_V5: dict[str, Callable[..., Command]] = {
         i, tuple(map(_decode_close, closes)), _whole(at), _text(by)
     ),
 }
+_DECODERS_V6: dict[str, Callable[..., Command]] = {
+    "many": lambda *fields: _decode_many(*fields, ""),
+    "many-by": _decode_many,
+}
 _DECODERS = {
     1: _DECODERS_V1,
     GROUPS_VERSION: _DECODERS_V2,
     EVIDENCE_VERSION: _DECODERS_V3,
     SHARDS_VERSION: _DECODERS_V4,
     WRITERS_VERSION: _DECODERS_V5,
+    BATCHES_VERSION: _DECODERS_V6,
 }
 """The kinds of commands, by the version that introduced them."""
 _VERSIONS = {kind: version for version, kinds in _DECODERS.items() for kind in kinds}

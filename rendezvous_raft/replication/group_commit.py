@@ -53,15 +53,24 @@ class Proposal:
 
     encoded: list[bytes]
     """A command that was left out is empty."""
-    count: int
+    weight: int
+    """What it counts against the limits: its commands, or the parts of its only one."""
     size_bytes: int
-    """Both without the commands that were left out."""
+    """Both without what was left out."""
     deadline_s: float
     answer: asyncio.Future[list[Any]]
+    encode: Callable[[Any], bytes]
+    reduced: list[object] = field(default_factory=list)
+    """The replacements of the only command that the queue has not taken over yet."""
     withdrawn: list[int] = field(default_factory=list)
     """The places of the commands to leave out while the proposal is in the queue."""
     sendings: int = 0
     """How many of its sendings may be in a log."""
+
+    @property
+    def count(self) -> int:
+        """See `Submitted.count`."""
+        return len(self.encoded)
 
     @property
     def submitted(self) -> bool:
@@ -72,6 +81,10 @@ class Proposal:
         """See `Submitted.withdraw`."""
         self.withdrawn.append(place)
 
+    def reduce(self, command: object) -> None:
+        """See `Submitted.reduce`."""
+        self.reduced.append(command)
+
 
 @dataclass(slots=True, eq=False)
 class Batch:
@@ -80,7 +93,7 @@ class Batch:
     sequence: int
     proposals: list[Proposal] = field(default_factory=list)
     count: int = 0
-    """Their commands."""
+    """The sum of their weights."""
 
     def commands(self) -> list[bytes]:
         """Returns the encoded commands in their order."""
@@ -167,13 +180,19 @@ class GroupCommit:
         self.wake()
 
     def submit(
-        self, commands: Iterable[bytes], deadline_s: float, *, may_delay: bool = False
+        self,
+        commands: Iterable[Any],
+        deadline_s: float,
+        *,
+        encode: Callable[[Any], bytes] = bytes,
+        may_delay: bool = False,
+        parts: int = 1,
     ) -> Proposal:
         """Queues the first commands as one proposal. See `Replicator.submit`."""
-        limits, remaining = self._limits, iter(commands)
+        limits, remaining = self._limits, map(encode, commands)
         encoded = [next(remaining)]
         size = len(encoded[0])
-        bytes_max = min(self._room_for(size), limits.entry_bytes_max, COMMAND_BYTES_MAX)
+        bytes_max = min(self._room_for(size, parts), limits.entry_bytes_max, COMMAND_BYTES_MAX)
         count_max = min(limits.proposals_in_flight_max - self._count, limits.entry_commands_max)
         for command in islice(remaining, count_max - 1):
             if size + len(command) > bytes_max:
@@ -181,10 +200,10 @@ class GroupCommit:
             size += len(command)
             encoded.append(command)
         answer: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        proposal = Proposal(encoded, len(encoded), size, deadline_s, answer)
+        proposal = Proposal(encoded, len(encoded) * parts, size, deadline_s, answer, encode)
         self._waiting.append(proposal)
-        self._queued += proposal.count
-        self._count += proposal.count
+        self._queued += proposal.weight
+        self._count += proposal.weight
         self._bytes += size
         if not may_delay or deadline_s < self._last_sent_s + 2 * self.delay_s:
             self._is_awaited = True
@@ -193,7 +212,7 @@ class GroupCommit:
         self._watch_deadlines()
         return proposal
 
-    def _room_for(self, size: int) -> int:
+    def _room_for(self, size: int, parts: int) -> int:
         """Returns how many bytes may be queued. Raises if a command of this size may not."""
         if size > COMMAND_BYTES_MAX:
             raise errors.LimitExceeded(
@@ -201,7 +220,7 @@ class GroupCommit:
                 " nothing was changed",
                 details={"limit": "command_bytes_max", "value": str(size)},
             )
-        if self._count >= self._limits.proposals_in_flight_max:
+        if self._count + parts > self._limits.proposals_in_flight_max:
             raise _overloaded("proposals_in_flight_max")
         bytes_max = self._limits.proposal_bytes_in_flight_max
         room = bytes_max - self._bytes
@@ -217,7 +236,7 @@ class GroupCommit:
     def _release(self, proposals: Sequence[Proposal]) -> None:
         """Makes room for others, when proposals are neither in the queue nor in flight any more."""
         for proposal in proposals:
-            self._count -= proposal.count
+            self._count -= proposal.weight
             self._bytes -= proposal.size_bytes
 
     def _is_wanted(self, proposal: Proposal) -> bool:
@@ -225,18 +244,28 @@ class GroupCommit:
 
         So a command that was cancelled before it was sent has no effect (G7).
         """
-        for place in range(len(proposal.encoded)) if proposal.answer.done() else proposal.withdrawn:
-            if size := len(proposal.encoded[place]):
-                proposal.encoded[place] = b""
-                proposal.count -= 1
-                proposal.size_bytes -= size
-                self._queued -= 1
-                self._count -= 1
-                self._bytes -= size
+        encoded, weight = proposal.encoded, proposal.weight
+        if proposal.answer.done():
+            encoded[:], weight = [b""] * len(encoded), 0
+        elif proposal.reduced:
+            encoded[0] = proposal.encode(proposal.reduced[-1])
+            weight -= len(proposal.reduced)
+        elif proposal.withdrawn:
+            for place in proposal.withdrawn:
+                encoded[place] = b""
+            weight = sum(map(bool, encoded))
+        else:
+            return True
+        proposal.reduced.clear()
         proposal.withdrawn.clear()
-        if not proposal.count and not proposal.answer.done():
+        self._release([proposal])
+        self._queued += weight - proposal.weight
+        proposal.weight, proposal.size_bytes = weight, sum(map(len, encoded))
+        self._count += weight
+        self._bytes += proposal.size_bytes
+        if not weight:
             proposal.answer.cancel()
-        return proposal.count > 0
+        return weight > 0
 
     def wake(self) -> None:
         """Sends waiting proposals at the end of this loop iteration."""
@@ -305,12 +334,12 @@ class GroupCommit:
         for proposal in self._waiting:
             if self._is_wanted(proposal):
                 if batch.proposals and (
-                    batch.count + proposal.count > self._limits.entry_commands_max
+                    batch.count + proposal.weight > self._limits.entry_commands_max
                     or size + proposal.size_bytes > self._limits.entry_bytes_max
                 ):
                     break
                 size += proposal.size_bytes
-                batch.count += proposal.count
+                batch.count += proposal.weight
                 batch.proposals.append(proposal)
             taken += 1
         del self._waiting[:taken]
@@ -330,8 +359,8 @@ class GroupCommit:
         if batch is None:
             return
         self._release(batch.proposals)
-        if len(answers) != batch.count:
-            raise ValueError(f"{len(answers)} results for {batch.count} commands")
+        if len(answers) != (count := len(batch.commands())):
+            raise ValueError(f"{len(answers)} results for {count} commands")
         results = iter(answers)
         for proposal in batch.proposals:
             own = [next(results) if command else None for command in proposal.encoded]

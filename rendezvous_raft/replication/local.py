@@ -110,13 +110,18 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
         )
 
     def submit(
-        self, commands: Sequence[CommandT], *, deadline_s: float, may_delay: bool = False
+        self,
+        commands: Sequence[CommandT],
+        *,
+        deadline_s: float,
+        may_delay: bool = False,
+        parts: int = 1,
     ) -> Submitted[ResultT]:
         """See `Replicator.submit`."""
         if self._halted:
             raise errors.NotReady(f"the node has halted: {self._halted}")
         return self._commits.submit(
-            map(self._kind.encode_command, commands), deadline_s, may_delay=may_delay
+            commands, deadline_s, encode=self._kind.encode_command, may_delay=may_delay, parts=parts
         )
 
     async def read_barrier(self, *, deadline_s: float) -> None:

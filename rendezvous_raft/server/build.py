@@ -177,7 +177,6 @@ async def build_server(config: NodeConfig) -> Server:
             **parts.common,
             observer=parts.metrics.node,
             early_release=config.early_release,
-            has_roles=parts.access.mode != "off",
         )
 
     return await build_member(config, STORE, make)

@@ -441,7 +441,12 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         )
 
     def submit(
-        self, commands: Sequence[CommandT], *, deadline_s: float, may_delay: bool = False
+        self,
+        commands: Sequence[CommandT],
+        *,
+        deadline_s: float,
+        may_delay: bool = False,
+        parts: int = 1,
     ) -> Submitted[ResultT]:
         """See `Replicator.submit`."""
         if self._condition.halted is not None:
@@ -451,7 +456,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             raise self._why_proposals_wait()
         may_delay = may_delay and self._kind.may_delay(self.state)
         return self._commits.submit(
-            map(self._kind.encode_command, commands), deadline_s, may_delay=may_delay
+            commands, deadline_s, encode=self._kind.encode_command, may_delay=may_delay, parts=parts
         )
 
     @property

@@ -47,7 +47,6 @@ from rendezvous_raft.server.api.fields import (
     check_ids,
     check_name,
     check_names,
-    check_optional_id,
     duration_s,
     is_id,
 )
@@ -105,9 +104,12 @@ if TYPE_CHECKING:
 
 
 _Names: TypeAlias = tuple[Service, Tag, BranchKind, tuple[Region, ...], Zone]
-_checked_names: dict[tuple[str, ...], _Names] = {}
+_checked_names: dict[object, _Names] = {}
 """Names of branches that are valid, by what the client sent. Most branches have the same."""
 _CHECKED_NAMES_MAX = 256
+_CHECKED_BYTES_MAX = 32 * 1024
+_REGIONS_READ_MAX = 8
+"""With more regions, their bytes are a quicker key than a string for each of them."""
 _REGIONS_MAX = StateLimits().regions_per_branch_max
 _SESSION = Consistency.SESSION
 _LINEARIZABLE = Consistency.LINEARIZABLE
@@ -163,7 +165,7 @@ def branches_registration(
     check_count(len(request.branches), "branches", count_min=1, count_max=BRANCHES_PER_CALL_MAX)
     branches = tuple(
         _new_branch(spec, f"branches[{index}]", index=index, ids=ids)
-        for index, spec in enumerate(request.branches)
+        for index, spec in enumerate(request.branches[:])
     )
     places: dict[BranchId, int] = {}
     for index, branch in enumerate(branches):
@@ -182,13 +184,19 @@ def branches_registration(
 
 
 def _new_branch(spec: pb.BranchSpec, parent: str, *, index: int, ids: CallIds) -> NewBranch:
-    sent = (spec.service, spec.tag, spec.zone, *spec.regions[:])
-    service, tag, kind, regions, zone = _checked_names.get(sent) or _check_names_of(sent, parent)
-    branch_id = spec.branch_id
-    if branch_id:
-        check_id(branch_id, "branch_id", parent)
+    branch_id, parent_id, locator = spec.branch_id, spec.parent_branch_id, spec.locator
+    key: object
+    if len(given := spec.regions) <= _REGIONS_READ_MAX:
+        key = (spec.service, spec.tag, spec.zone, *given[:])
     else:
+        spec.branch_id, spec.parent_branch_id, spec.locator = "", "", b""
+        key = spec.SerializeToString()
+        spec.branch_id, spec.parent_branch_id, spec.locator = branch_id, parent_id, locator
+    service, tag, kind, regions, zone = _checked_names.get(key) or _check_names(spec, key, parent)
+    if not branch_id:
         branch_id = ids.branch_id(service, index)
+    elif not is_id(branch_id):
+        check_id(branch_id, "branch_id", parent)
     return NewBranch(
         BranchId(branch_id),
         service,
@@ -196,28 +204,28 @@ def _new_branch(spec: pb.BranchSpec, parent: str, *, index: int, ids: CallIds) -
         kind,
         regions,
         zone,
-        BranchId(check_optional_id(spec.parent_branch_id, "parent_branch_id", parent)),
+        BranchId(parent_id and check_id(parent_id, "parent_branch_id", parent)),
         spec.monitored or not spec.HasField("monitored"),
-        check_bytes(spec.locator, "locator", parent, bytes_max=LOCATOR_BYTES_MAX),
+        locator and check_bytes(locator, "locator", parent, bytes_max=LOCATOR_BYTES_MAX),
     )
 
 
-def _check_names_of(sent: tuple[str, ...], parent: str) -> _Names:
+def _check_names(spec: pb.BranchSpec, key: object, parent: str) -> _Names:
     """Checks the service, tag, zone and regions of a branch, and remembers that they are valid."""
-    service, tag, zone, *given = sent
-    check_given_name(service, "service", parent)
+    service, given = check_given_name(spec.service, "service", parent), spec.regions[:]
     regions = _regions(given, parent)
     names = (
         Service(service),
-        Tag(check_name(tag, "tag", parent)),
+        Tag(check_name(spec.tag, "tag", parent)),
         BranchKind.REGIONAL if regions else BranchKind.GLOBAL,
         regions,
-        Zone(check_name(zone, "zone", parent)),
+        Zone(check_name(spec.zone, "zone", parent)),
     )
     if len(_checked_names) >= _CHECKED_NAMES_MAX:
         _checked_names.clear()
-    if len(given) <= _REGIONS_MAX:  # with duplicates, they may be any number
-        _checked_names[sent] = names
+    # With duplicates or unknown fields, a key may have any size.
+    if len(given) <= _REGIONS_MAX and spec.ByteSize() <= _CHECKED_BYTES_MAX:
+        _checked_names[key] = names
     return names
 
 

@@ -46,15 +46,6 @@ def check_id(text: str, field: str, parent: str = "") -> str:
     raise InvalidArgument.for_field(field, f"only {ID_ALPHABET} are allowed")
 
 
-def check_optional_id(text: str, field: str, parent: str = "") -> str:
-    """Returns a valid or an empty id.
-
-    Raises:
-        InvalidArgument: as `check_id`, but not for an empty id.
-    """
-    return check_id(text, field, parent) if text else text
-
-
 def check_ids(texts: Iterable[str], field: str, *, count_max: int) -> tuple[str, ...]:
     """Returns valid ids in the order of the call, without duplicates.
 

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, TypeVar
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core.past import split_branch_id
+from rendezvous_raft.core.past import ULID_LEN, split_branch_id
 from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers, convert
 from rendezvous_raft.server.api.authorization import writer_of
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 ResponseT = TypeVar("ResponseT", pb.RegisterBranchResponse, pb.RegisterBranchesResponse)
 _names_of = attrgetter("service", "regions", "monitored")
+_TIME_IN_ID = slice(-ULID_LEN, 8 - ULID_LEN)
+"""The digits of a generated branch id that tell its time to the second."""
 
 
 class Registrations:
@@ -67,6 +69,8 @@ class Responses:
         self._now_ms = node.clock.wall_ms()
         self._unannounced: dict[tuple[object, ...], tuple[UnannouncedName, ...]] = {}
         """By the names of the branches. Most registrations have the same."""
+        self._right_times: set[str] = set()
+        """The beginnings of the ULIDs that were found to be near the present."""
 
     def fill(
         self,
@@ -89,8 +93,11 @@ class Responses:
             unannounced = self._unannounced[names] = node.names.of_branches(branches)
         if unannounced:
             answers.add_unannounced(response, unannounced)
-        _, written_ms = split_branch_id(branches[0].branch_id)
-        if written_ms and abs(self._now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
-            response.node_time.FromMilliseconds(self._now_ms)
+        if (time_text := branches[0].branch_id[_TIME_IN_ID]) not in self._right_times:
+            _, written_ms = split_branch_id(branches[0].branch_id)
+            if written_ms and abs(self._now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
+                response.node_time.FromMilliseconds(self._now_ms)
+            elif written_ms:
+                self._right_times.add(time_text)
         response.cluster_identity = node.shards.identity_for(registration.request_id)
         return response

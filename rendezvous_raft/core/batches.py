@@ -1,0 +1,145 @@
+"""Makes one command of several registrations, and takes it apart again.
+
+`RegisterMany` means exactly what its `parts` mean, one after the other. It is shorter in the log,
+and quicker to decode and to apply, because its branches share their names and sets of regions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from operator import attrgetter
+from typing import Protocol
+
+from rendezvous_raft.core.commands import NewBranch, RegisterBranches, RegisterMany
+from rendezvous_raft.core.model import State
+from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.types import BranchId, CommandId, RequestId
+
+ID_OVERHEAD_BYTES = 4
+"""What an id takes in the log besides its characters."""
+SHAPE_OVERHEAD_BYTES = 16
+
+# The hash of an enum member is slow, so this takes its value.
+_shape_of = attrgetter(
+    "service", "tag", "kind._value_", "regions", "zone", "parent_branch_id", "monitored", "locator"
+)
+
+
+class Registration(Protocol):
+    """Branches of one request, to be registered all or none."""
+
+    @property
+    def request_id(self) -> RequestId:
+        """The request."""
+        ...
+
+    @property
+    def branches(self) -> tuple[NewBranch, ...]:
+        """At least one."""
+        ...
+
+
+def merge(
+    command_id: CommandId,
+    registrations: Iterable[Registration],
+    *,
+    at_ms: int,
+    caller: str,
+    bytes_max: int,
+) -> RegisterMany:
+    """Returns a command with the first registrations: as many as take about `bytes_max`, or one."""
+    request_ids: list[RequestId] = []
+    counts: list[int] = []
+    branch_ids: list[BranchId] = []
+    shape_numbers: list[int] = []
+    shapes: list[NewBranch] = []
+    numbers: dict[object, int] = {}
+    size_bytes = 0
+    for registration in registrations:
+        request_id, branches = registration.request_id, registration.branches
+        branch_count, shape_count = len(branch_ids), len(shapes)
+        size_bytes += len(request_id) + ID_OVERHEAD_BYTES
+        for new in branches:
+            number = numbers.setdefault(_shape_of(new), len(shapes))
+            if number == len(shapes):
+                shapes.append(_with_id(new, BranchId("")))
+                size_bytes += _bytes_of_shape(new)
+            branch_ids.append(new.branch_id)
+            shape_numbers.append(number)
+            size_bytes += len(new.branch_id) + ID_OVERHEAD_BYTES
+        if size_bytes > bytes_max and request_ids:
+            del branch_ids[branch_count:], shape_numbers[branch_count:], shapes[shape_count:]
+            break
+        request_ids.append(request_id)
+        counts.append(len(branches))
+    columns = tuple(request_ids), tuple(counts), tuple(branch_ids), tuple(shape_numbers)
+    return RegisterMany(command_id, *columns, tuple(shapes), at_ms, caller)
+
+
+def without(command: RegisterMany, place: int) -> RegisterMany:
+    """Returns the command without one registration. The others keep their places."""
+    counts, branch_ids, numbers = command.counts, command.branch_ids, command.shape_numbers
+    start = sum(counts[:place])
+    end = start + counts[place]
+    return replace(
+        command,
+        counts=(*counts[:place], 0, *counts[place + 1 :]),
+        branch_ids=branch_ids[:start] + branch_ids[end:],
+        shape_numbers=numbers[:start] + numbers[end:],
+    )
+
+
+def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:
+    """Yields each registration as a command, or None if it was withdrawn."""
+    end = 0
+    for request_id, count in zip(command.request_ids, command.counts, strict=True):
+        end += count
+        yield part(command, request_id, range(end - count, end)) if count else None
+
+
+def part(command: RegisterMany, request_id: RequestId, positions: range) -> RegisterBranches:
+    """Returns the registration whose branches are at these positions."""
+    shapes, numbers, ids = command.shapes, command.shape_numbers, command.branch_ids
+    branches = tuple([_with_id(shapes[numbers[at]], ids[at]) for at in positions])
+    return RegisterBranches(command.command_id, request_id, branches, command.at_ms, command.caller)
+
+
+def are_branches_plain(state: State, limits: StateLimits, command: RegisterMany) -> bool:
+    """Returns whether all branches are new, have no parent, and keep within every limit.
+
+    The machine then does not have to check those of a new request one by one.
+    """
+    branch_ids, expired = command.branch_ids, state.expired_branches
+    return (
+        state.request_count + len(command.counts) <= limits.requests_open_max
+        and max(command.counts, default=0) <= limits.branches_per_request_max
+        and len(dict.fromkeys(branch_ids)) == len(branch_ids)
+        and state.branch_index.keys().isdisjoint(branch_ids)
+        and state.look_ups.keys().isdisjoint(branch_ids)
+        and not (expired and any(map(expired.__contains__, branch_ids)))
+        and not any(
+            shape.parent_branch_id or len(shape.regions) > limits.regions_per_branch_max
+            for shape in command.shapes
+        )
+    )
+
+
+def _with_id(new: NewBranch, branch_id: BranchId) -> NewBranch:
+    # `replace` takes several times as long.
+    return NewBranch(
+        branch_id,
+        new.service,
+        new.tag,
+        new.kind,
+        new.regions,
+        new.zone,
+        new.parent_branch_id,
+        new.monitored,
+        new.locator,
+    )
+
+
+def _bytes_of_shape(new: NewBranch) -> int:
+    texts = "".join((new.service, new.tag, new.zone, new.parent_branch_id, *new.regions))
+    return len(texts.encode()) + len(new.locator) + 2 * len(new.regions) + SHAPE_OVERHEAD_BYTES
