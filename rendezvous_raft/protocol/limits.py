@@ -138,7 +138,7 @@ class NodeLimits:
     """Raft entries that this node may have in flight before it delays the next ones."""
     entry_pace_ms_max: int = 10
     """Longest delay between two Raft entries, which lets commands gather. 0 turns it off."""
-    entry_delay_ms_max: int = 50
+    entry_delay_ms_max: int = 100
     """Time between two Raft entries while no caller waits for their commands. 0 turns it off."""
     entries_in_flight_max: int = 64
     """Raft entries that this node may have in flight. Later commands wait for the next entry."""
@@ -251,6 +251,11 @@ class RaftTimers:
         """Rejects timers that would cause elections in a healthy cluster."""
         if not 0 < self.heartbeat_s * 3 <= self.election_min_s < self.election_max_s:
             raise ValueError("need 0 < 3 x heartbeat_s <= election_min_s < election_max_s")
+
+    @property
+    def idle_heartbeat_s(self) -> float:
+        """The heartbeat interval of an idle cluster. Three still fit into an election timeout."""
+        return min(2 * self.heartbeat_s, self.election_min_s / 3)
 
     @classmethod
     def lan(cls) -> RaftTimers:

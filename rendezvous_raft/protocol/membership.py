@@ -40,7 +40,10 @@ class Membership:
 
     def find(self, name: str) -> MemberConfig | None:
         """Returns a member, or None if there is no such name."""
-        return next((member for member in self.members if member.name == name), None)
+        for member in self.members:
+            if member.name == name:
+                return member
+        return None
 
     def names(self) -> tuple[str, ...]:
         """Returns the names of all members."""

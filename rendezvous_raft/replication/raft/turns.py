@@ -156,12 +156,15 @@ class Turns:
             self._store.try_recover()
 
     def _send_commit_index_soon(self) -> None:
-        """Sends the commit index at once if the log is committed, else after a short delay."""
-        if self._commit_timer is None:
-            more_follows = self._raft.commit_index < self._raft.log.last_index()
-            delay_s = COMMIT_DELAY_S if more_follows else 0.0
+        """Sends the commit index at once if the log is committed, else after a short delay.
+
+        At once means before this node applies the entries, so that the followers apply beside it.
+        """
+        if self._raft.commit_index == self._raft.log.last_index():
+            self._raft.send_commit_index()
+        elif self._commit_timer is None:
             loop = asyncio.get_running_loop()
-            self._commit_timer = loop.call_later(delay_s, self._send_commit_index)
+            self._commit_timer = loop.call_later(COMMIT_DELAY_S, self._send_commit_index)
 
     def _send_commit_index(self) -> None:
         self._commit_timer = None

@@ -244,6 +244,8 @@ class Raft:
         """Requests to this leader that are not granted yet, by member."""
         self._round = 0
         self._heartbeat_due_s = 0.0
+        self._index_of_round = 0
+        """The end of the log when the last round began."""
         self._reads: list[PendingRead] = []
         self._offer_due_s = 0.0
         self._durable_index = 0
@@ -803,8 +805,12 @@ class Raft:
 
     def replicate_all(self) -> None:
         """Sends every peer the entries that it lacks, as far as its send window allows."""
-        for peer in self.peers:
-            self._replicate(peer)
+        sent = [self._replicate(peer) and self._streams_to(peer) for peer in self.peers]
+        if sent and all(sent):  # entries and their replies do all that a heartbeat does
+            self._heartbeat_due_s = self.clock() + self.timers.heartbeat_s
+
+    def _streams_to(self, peer: NodeName) -> bool:
+        return self.progress[peer].mode is Mode.STREAM
 
     def send_commit_index(self) -> None:
         """Sends the commit index to peers that have not received it with an entry.
@@ -838,13 +844,24 @@ class Raft:
     def _start_round(self) -> None:
         """Sends a numbered heartbeat, with entries if there are any, to every peer."""
         self._round += 1
-        self._heartbeat_due_s = self.clock() + self.timers.heartbeat_s
+        self._heartbeat_due_s = self.clock() + self._heartbeat_pause_s()
         for peer in self.peers:
             sent = self._replicate(peer)
             # Snapshot chunks carry no round.
             if not sent or self.progress[peer].mode is Mode.SNAPSHOT:
                 self._send_heartbeat(peer)
         self._confirm_reads()
+
+    def _heartbeat_pause_s(self) -> float:
+        """Returns the time to the next round. It is longer while every follower has everything."""
+        timers, last_index = self.timers, self.log.last_index()
+        was_quiet, self._index_of_round = self._index_of_round == last_index, last_index
+        since_s = self.clock() - 2 * timers.idle_heartbeat_s
+        is_idle = was_quiet and all(
+            one.match_index == last_index and one.heard_s >= since_s
+            for one in self.progress.values()
+        )
+        return timers.idle_heartbeat_s if is_idle else timers.heartbeat_s
 
     def _send_heartbeat(self, peer: NodeName) -> None:
         """Sends an empty append. It checks the end of the follower's log if that is known."""
