@@ -124,7 +124,7 @@ class EntryMetrics(MonitorObserver):
     def endpoint_probed(self, report: EndpointReport) -> None:
         """Records the results and the duration of a probe at one endpoint."""
         names = self._datastore, report.endpoint
-        self._probe_duration(*names).observe(report.seconds)
+        self._probe_duration(*names).record(report.seconds)
         self._endpoint_up(report.endpoint).set(report.error is None)
         counts = (("visible", report.visible), ("absent", report.absent), ("failed", report.failed))
         for result, count in counts:
@@ -133,7 +133,7 @@ class EntryMetrics(MonitorObserver):
 
     def became_visible(self, lag_s: float) -> None:
         """Records how long a branch took to become visible."""
-        self._visibility_lag.observe(lag_s)
+        self._visibility_lag.record(lag_s)
 
     def superseded(self, count: int) -> None:
         """Counts branches whose write a newer one has replaced."""
@@ -149,7 +149,7 @@ class EntryMetrics(MonitorObserver):
 
     def batch_sent(self, size: int) -> None:
         """Records the size of a batch of closes."""
-        self._batch_size.observe(size)
+        self._batch_size.record(size)
 
     def closes_answered(self, result: str, count: int) -> None:
         """Counts the answers to closes, by their meaning."""
@@ -157,7 +157,7 @@ class EntryMetrics(MonitorObserver):
 
     def close_acknowledged(self, lag_s: float) -> None:
         """Records how long it took to close a visible branch."""
-        self._close_lag.observe(lag_s)
+        self._close_lag.record(lag_s)
 
     def resubscribed(self, reason: str) -> None:
         """Counts a subscription that ended, by reason."""

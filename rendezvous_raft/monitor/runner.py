@@ -43,6 +43,9 @@ NAMES_MAX = 1_000
 Connect = Callable[[MonitorConfig, str], SdkClient]
 """Creates a client for a region. Tests replace it."""
 
+OBJECTS_BETWEEN_COLLECTIONS = 10_000
+"""With Python's default of 700, most batches of branches would start a garbage collection."""
+
 _log = structlog.get_logger(__name__)
 
 
@@ -251,6 +254,7 @@ async def _serve_until_signal(config: MonitorConfig) -> None:
     async def report_start() -> None:
         await process.wait_started()
         gc.freeze()  # otherwise each full collection visits all modules
+        gc.set_threshold(OBJECTS_BETWEEN_COLLECTIONS)
         systemd.started(is_live=lambda: True)  # like /livez: the event loop runs
 
     reporting = asyncio.create_task(report_start())

@@ -58,6 +58,8 @@ FAILED_PAUSE_MAX_S = 10.0
 normal pause between probes (V15)."""
 RELAXED_FACTOR = 10
 """How many times longer the pauses are while change feeds report the visible branches (M7)."""
+FEED_LATE_S = 0.030
+"""How long a busy change feed may take to report a visible branch."""
 _SPARE_PLACES = 1_024
 """Stale places that the heaps may hold before they are rebuilt."""
 _MOVES_MAX = 64
@@ -131,7 +133,7 @@ class Schedule:
             return
         first_probe_s = self.first_probe_s
         if self._factor > 1:  # also if the lags are 0, a feed gets the time to report the branch
-            first_probe_s = max(first_probe_s, INTERVAL_MIN_S) * self._factor
+            first_probe_s = max(first_probe_s * self._factor, FEED_LATE_S)
         scheduled = _Scheduled(at=at, due_at=at if is_late else at + first_probe_s)
         self._scheduled[branch_id] = scheduled
         self._place(branch_id, scheduled)

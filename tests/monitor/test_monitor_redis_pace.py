@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from rendezvous_raft.monitor.closer import LINGER_S
-from rendezvous_raft.monitor.probes.redis import FEED_BATCH_MAX, FEED_PAUSE_MAX_S, feed_pause_s
+from rendezvous_raft.monitor.probes.redis_stream import (
+    FEED_BATCH_MAX,
+    FEED_PAUSE_MAX_S,
+    feed_pause_s,
+)
 
 
 def test_the_pause_grows_with_the_answer() -> None:

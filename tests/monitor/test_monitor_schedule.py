@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from rendezvous_raft.monitor.probes.redis import FEED_PAUSE_MAX_S
+from rendezvous_raft.monitor.probes.redis_stream import FEED_PAUSE_MAX_S
 from rendezvous_raft.monitor.schedule import (
     INTERVAL_MAX_S,
     LAGS_MAX,

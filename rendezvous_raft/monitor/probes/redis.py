@@ -28,6 +28,7 @@ from rendezvous_raft.monitor.ports import (
 )
 from rendezvous_raft.monitor.probes.endpoint import Endpoint, ask_all, finish_all
 from rendezvous_raft.monitor.probes.intersection import intersect
+from rendezvous_raft.monitor.probes.redis_stream import FEED_BATCH_MAX, feed_pause_s, read_entries
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
     COMPAT_TTL_WARNING,
@@ -42,13 +43,8 @@ BATCH_MAX = 500
 ANSWER_TIMEOUT_S = 2.0
 """Timeout for connecting and for an answer. Shorter than the monitor's own timeout for a probe."""
 SCAN_BATCH = 1_000
-FEED_BATCH_MAX = 500
 FEED_BLOCK_MS = 1_000
 """How long one XREAD waits for new entries. Shorter than `ANSWER_TIMEOUT_S`."""
-FEED_PAUSE_S = 0.004
-FEED_PAUSE_PER_ENTRY_S = 0.0005
-FEED_PAUSE_MAX_S = 0.020
-"""See `feed_pause_s`."""
 _WITHOUT_BRANCH = counters.COUNTER.encode(), counters.NOTE.encode()
 
 
@@ -138,11 +134,11 @@ class RedisProbe:
                 asked_at = now()
                 async with asyncio.timeout(ANSWER_TIMEOUT_S):
                     await connection.send_command("XREAD", *options, "STREAMS", stream, last_id)
-                    entries = _entries(await connection.read_response())
+                    entries, branches = await read_entries(connection)
                 pause_s = feed_pause_s(len(entries), waited_s=now() - asked_at)
-                yield await place.confirm(source, _branches(entries))
+                yield await place.confirm(source, branches)
                 options[2:] = "BLOCK", FEED_BLOCK_MS
-                last_id = entries[-1][0] if entries else last_id
+                last_id = entries[-1] if entries else last_id
                 if pause_s:
                     await asyncio.sleep(pause_s)
         except (RedisError, OSError, TimeoutError) as error:
@@ -197,19 +193,6 @@ class RedisProbe:
         return warning
 
 
-def feed_pause_s(entries: int, *, waited_s: float) -> float:
-    """Returns the pause after an answer of XREAD with so many entries.
-
-    An answer and the call that closes its branches cost as much as ten branches. After a single
-    entry, the pause ends when the monitor may send the next closes anyway. Many entries mean many
-    writes, so it grows, and they share the cost. A backlog is read without a pause, and so
-    are rare writes: each has its own answer anyway.
-    """
-    if not 0 < entries < FEED_BATCH_MAX or (entries == 1 and waited_s > FEED_PAUSE_S):
-        return 0.0
-    return min(FEED_PAUSE_S + FEED_PAUSE_PER_ENTRY_S * entries, FEED_PAUSE_MAX_S)
-
-
 def _fault(where: str, error: Exception) -> ProbeError:
     # The text of a timeout can be empty, and newer drivers leave the text out of `repr`.
     return ProbeError(f"{where}: {redis_error_text(error) or type(error).__name__}")
@@ -224,22 +207,6 @@ def _marker(branch_id: Any, value: Any) -> Marker:
     """Returns a marker. Its value is the time, but writers without a shim may store anything."""
     written_at_s = int(value) / 1_000 if value.isdigit() and len(value) == 13 else None
     return Marker(BranchId(branch_id.decode(errors="replace")), written_at_s)
-
-
-def _entries(answer: Any) -> list[tuple[bytes, list[bytes]]]:
-    """Returns the ids and the flat fields of the entries of one stream, from RESP 2 or 3."""
-    if not answer:
-        return []
-    return list(next(iter(answer.values())) if isinstance(answer, dict) else answer[0][1])
-
-
-def _branches(entries: list[tuple[bytes, list[bytes]]]) -> list[BranchId]:
-    return [
-        BranchId(fields[at + 1].decode())
-        for _, fields in entries
-        for at in range(0, len(fields), 2)
-        if fields[at] == b"branch" and fields[at + 1]
-    ]
 
 
 def _endpoint(url: str, prefix: str) -> Endpoint[_Server]:
