@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import cache
 from traceback import walk_tb
 from typing import Any
 
@@ -31,6 +32,7 @@ from rendezvous_raft.protocol.markers import (
     stream_key,
 )
 from rendezvous_raft.shims.branch_list import advise
+from rendezvous_raft.shims.redis_replies import expect_usual_replies
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
 
 STREAM_ENTRIES_MAX = 10_000
@@ -207,7 +209,11 @@ class AsyncRedisShim:
     ) -> str:
         """See `RedisShim.write`."""
         transaction = self._store.pipeline()
-        transaction.set(key, value, **options)
+        if options or type(transaction) is not redis.asyncio.client.Pipeline:
+            transaction.set(key, value, **options)
+        else:  # the same command, without the checks of all the options
+            transaction.execute_command("SET", key, value)
+            expect_usual_replies(transaction)
         return (await self.execute(transaction, branch_id=branch_id))[0]
 
     async def execute(
@@ -240,7 +246,7 @@ def check_transaction(transaction: Pipeline) -> None:
         TypeError: It belongs to a cluster. Nothing was written.
         ValueError: It is empty, or no transaction. Nothing was written.
     """
-    if isinstance(transaction, CLUSTER):
+    if _is_of_cluster(type(transaction)):
         raise TypeError(f"nothing was written: {NO_CLUSTER}. Use a server without cluster mode")
     attributes = vars(transaction)  # the two kinds of pipelines name it differently
     if not (attributes.get("transaction") or attributes.get("is_transaction")):
@@ -253,6 +259,11 @@ def check_transaction(transaction: Pipeline) -> None:
             "nothing was written: the pipeline has no commands. redis-py removes them when it"
             " executes a pipeline, so add them again before you repeat a call"
         )
+
+
+@cache
+def _is_of_cluster(kind: type) -> bool:
+    return issubclass(kind, CLUSTER)  # slow, because the classes of redis-py are protocols
 
 
 def add_marker(
