@@ -44,6 +44,7 @@ from rendezvous_raft.core.results import (
     BranchesClosed,
     BranchesRegistered,
     CloseOutcome,
+    ManyRegistered,
     NamesForgotten,
     RequestRegistered,
     Result,
@@ -768,12 +769,13 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         parked, watched = self._waits.parked_requests, self._request_streams.watched_requests
         subscribed, is_awaited = subscriptions.services, awaited.has_calls
         for applied in batch:
+            revision = applied.revision
             for event in applied.events:
                 match event:
                     case BranchClosed():
                         closed[event.regions] = closed.get(event.regions, 0) + 1
                         if event.service in subscribed:
-                            subscriptions.branch_closed(event, applied.revision)
+                            subscriptions.branch_closed(event, revision)
                         if event.request_id in parked:
                             wakes.add(event.request_id, event.branch_id)
                     case BranchOpened():
@@ -802,8 +804,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
                         self._subscriptions.request_expired(event, applied.revision)
                         wakes.requests[event.request_id] = None
                     case LookUpAsked() | LookUpEnded():
-                        self._subscriptions.look_up_changed(event, applied.revision)
-                        self._waits.add_requiring(wakes, event.branch_id)
+                        revision = self._pass_on_look_up(event, applied, wakes)
                     case GroupChanged():
                         changed_groups[event.service, event.region, event.group] = None
                         continue
@@ -813,6 +814,26 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self._waits.wake(wakes)
         for group in changed_groups:
             self._subscriptions.group_changed(group)
+
+    def _pass_on_look_up(
+        self, event: LookUpAsked | LookUpEnded, applied: Applied, wakes: Wakes
+    ) -> Revision:
+        """Returns the revision of the event, and of the closes where its branch had been found.
+
+        In a `RegisterMany` that is the revision of one part. With that of the whole command, a
+        subscriber that resumes there would miss the branches of the parts in between.
+        """
+        revision = applied.revision
+        if isinstance(applied.result, ManyRegistered):
+            branch = self.replicator.state.state.branches.get(event.branch_id)
+            # A later command of the entry may have expired the branch.
+            if branch is None or branch.revision > revision:
+                revision = applied.result.first
+            else:
+                revision = branch.revision
+        self._subscriptions.look_up_changed(event, revision)
+        self._waits.add_requiring(wakes, event.branch_id)
+        return revision
 
     def _pass_on_new_requests(
         self, branches: list[Branch], opened: dict[Service, int], wakes: Wakes
