@@ -6,7 +6,8 @@ import random
 
 from chaos.semantics.lines import command_of
 from chaos.semantics.memory import ulid
-from rendezvous_raft.core.commands import Command
+from rendezvous_raft.core import batches
+from rendezvous_raft.core.commands import Command, RegisterBranches, RegisterMany
 from rendezvous_raft.types import CommandId, RequestId
 
 AT_MS = 1_800_000_000_000
@@ -48,3 +49,16 @@ def draw_command(
     """Returns a command. See `draw_line`."""
     line = draw_line(rng, is_upgraded=is_upgraded, keep=keep)
     return command_of(line, CommandId(command_id), RequestId(""))
+
+
+def draw_many(rng: random.Random, command_id: bytes) -> RegisterMany:
+    """Returns a few of the registrations that `draw_command` draws, as one command."""
+    registrations: list[RegisterBranches] = []
+    count = rng.randint(1, 4)
+    while len(registrations) < count:
+        command = draw_command(rng, command_id, is_upgraded=False)
+        if isinstance(command, RegisterBranches):
+            registrations.append(command)
+    return batches.merge(
+        CommandId(command_id), registrations, at_ms=AT_MS, caller="", bytes_max=2**20
+    )

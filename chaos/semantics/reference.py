@@ -7,14 +7,25 @@
 from __future__ import annotations
 
 from chaos.semantics.model import NOWHERE, Branch, Lease, Member, Model, Scope
+from chaos.semantics.parts import parts
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.core import results as r
 from rendezvous_raft.core.model import State
-from rendezvous_raft.types import BranchId, BranchKind, Region, RequestId, Service, Tag, Zone
+from rendezvous_raft.types import (
+    BranchId,
+    BranchKind,
+    Region,
+    RequestId,
+    Revision,
+    Service,
+    Tag,
+    Zone,
+)
 
 REMEMBERED = (
     c.RegisterRequest,
     c.RegisterBranches,
+    c.RegisterMany,
     c.RegisterNumbered,
     c.CloseBranches,
     c.Pulse,
@@ -40,6 +51,8 @@ class Reference:
         match command:
             case c.RegisterRequest() | c.RegisterBranches() | c.RegisterNumbered():
                 return self._register(command)
+            case c.RegisterMany():
+                return self._register_many(command)
             case c.CloseBranches():
                 return r.BranchesClosed(tuple(self._close(close) for close in command.closes))
             case c.Pulse():
@@ -114,6 +127,16 @@ class Reference:
         if names is None:
             return r.RequestRegistered(request, answer.word == "created")
         return r.BranchesRegistered(request, names, answer.word == "existed")
+
+    def _register_many(self, command: c.RegisterMany) -> r.Result:
+        first = self.model.revision
+        unusual: list[tuple[int, r.Rejected | r.BranchesRegistered]] = []
+        for place, part in enumerate(parts(command)):
+            self.model.revision = first + place
+            match part and self._register(part):
+                case r.Rejected() | r.BranchesRegistered(already_existed=True) as result:
+                    unusual.append((place, result))
+        return r.ManyRegistered(Revision(first), tuple(unusual))
 
     def _close(self, close: c.Close) -> r.CloseOutcome:
         answer = self.model.close(close.branch_id, close.region, everywhere=close.all_regions)

@@ -26,9 +26,9 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.stable_log import WrittenEntry
 from chaos.simulation.trace import Trace
-from rendezvous_raft.core.commands import GROUPS_VERSION, Command
+from rendezvous_raft.core.commands import BATCHES_VERSION, EVIDENCE_VERSION, Command
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.core.results import Applied, ManyRegistered
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.ports import ClusterStatus, SilentObserver
 from rendezvous_raft.protocol.limits import NodeLimits
@@ -146,7 +146,7 @@ class _Links(TcpLinks):
     on_send: Callable[[str, dict[str, Any]], None]
     on_receive: Callable[[str, dict[str, Any]], None]
     on_welcome: Callable[[Greeting], None]
-    is_old = False
+    old_version: int | None = None
 
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
@@ -155,9 +155,9 @@ class _Links(TcpLinks):
         """The machine of each caller, by the name in its greeting."""
 
     def greet_with(self, greeter: Greeter) -> None:
-        if self.is_old:
+        if version := self.old_version:
             greet = greeter.greet
-            greeter.greet = lambda *to: _as_old(greet(*to))  # type: ignore[method-assign]
+            greeter.greet = lambda *to: _as_old(greet(*to), version)  # type: ignore[method-assign]
         super().greet_with(greeter)
 
     def _deliver(self, node: NodeName, message: dict[str, Any]) -> None:
@@ -259,8 +259,8 @@ class Host:
         """Number of starts that failed because the disk was full."""
         self.is_absent = False
         """Whether the machine never starts a process."""
-        self.is_old = False
-        """Whether its processes say that they know only version 2 of the commands."""
+        self.old_version: int | None = None
+        """The newest version of the commands that its processes say they know. None: all."""
         self.preferred_regions = env.profile.preferred_regions
         """Where its next process wants the leader."""
         self.is_draining = False
@@ -389,9 +389,9 @@ class Host:
                 observer=SilentObserver(),
             )
         self._intercept(engine)
-        if self.is_old:
+        if version := self.old_version:
             status = engine.status
-            engine.status = lambda: _as_old(status())  # type: ignore[method-assign]
+            engine.status = lambda: _as_old(status(), version)  # type: ignore[method-assign]
         return Process(loop, engine, node)
 
     def _make_links(self, **parts: Any) -> Links:
@@ -403,7 +403,7 @@ class Host:
 
         links = _Links(on_connected=connected, **parts)
         links.on_send, links.on_receive = self._sent, self._received
-        links.is_old = self.is_old
+        links.old_version = self.old_version
         links.on_welcome = self._welcomes
         self._links = links
         return links
@@ -422,7 +422,7 @@ class Host:
             def listen(batch: Sequence[Applied]) -> None:
                 answers.append(list(batch))
                 listener(batch)
-                self._check_version(replica.machine)
+                self._check_version(replica.machine, batch)
                 judge.applied(self.record, raft.last_applied + 1, answers[0], replica.machine)
 
             replica._listener = listen  # noqa: SLF001
@@ -433,12 +433,17 @@ class Host:
 
         replica.apply_entry = apply_and_report  # type: ignore[method-assign]
 
-    def _check_version(self, machine: StateMachine) -> None:
-        if self.is_old:
+    def _check_version(self, machine: StateMachine, batch: Sequence[Applied] = ()) -> None:
+        if known := self.old_version:
+            needed = max(
+                machine.state.version,
+                EVIDENCE_VERSION * (machine.state.past is not None),
+                BATCHES_VERSION * any(isinstance(one.result, ManyRegistered) for one in batch),
+            )
             self._env.judge.check(
                 "an old member gets only what it can apply",
-                machine.state.version <= GROUPS_VERSION and machine.state.past is None,
-                f"{self.name} has a state of version {machine.state.version}",
+                needed <= known,
+                f"{self.name} knows version {known}, but got a state or a command of {needed}",
             )
 
     def _opened(self, process: Process, task: asyncio.Task[None]) -> None:
@@ -709,8 +714,8 @@ class Host:
         env.judge.believes(record, raft.term, matches, raft.log)
 
 
-def _as_old(said: SaidT) -> SaidT:
-    return replace(said, command_version=min(said.command_version, GROUPS_VERSION))
+def _as_old(said: SaidT, version: int) -> SaidT:
+    return replace(said, command_version=min(said.command_version, version))
 
 
 def _running() -> ProcessLoop:

@@ -8,7 +8,7 @@ them could have failed.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from chaos.simulation.electorate import Electorate, NodeRecord
@@ -18,8 +18,10 @@ from rendezvous_raft.core.commands import (
     CloseBranches,
     Command,
     RegisterBranches,
+    RegisterMany,
     RegisterRequest,
 )
+from rendezvous_raft.core.events import RequestsOpened
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.protocol.membership import Membership
@@ -88,6 +90,8 @@ class Judge:
     """How many clusters there have been. Each one begins a new history."""
     refused: dict[bytes, None] = field(default_factory=dict)
     """Commands of which a client knows for certain that they have no effect."""
+    withdrawn: set[str] = field(default_factory=set)
+    """Branches whose part of a `RegisterMany` was given up before the command was sent."""
     _written: dict[tuple[int, int], bytes] = field(default_factory=dict)
     _leaders: dict[int, NodeRecord] = field(default_factory=dict)
     _digests: dict[int, str] = field(default_factory=dict)
@@ -134,7 +138,7 @@ class Judge:
         machine = StateMachine()
         for index in range(2, last + 1):
             entry = self.log[index] = log[index]
-            entry.answers = list(map(machine.apply, entry.commands))
+            entry.answers = [_frozen(machine.apply(command)) for command in entry.commands]
             for command, answer in zip(entry.commands, entry.answers, strict=True):
                 self._commands[command.command_id] = None
                 self.revisions[answer.revision] = (command.command_id, answer)
@@ -380,6 +384,13 @@ class Judge:
                 f"{command} failed definitely, but is committed as entry {index}",
                 meaningful=bool(self.refused),
             )
+            if isinstance(command, RegisterMany):
+                self.check(
+                    "a part that was given up in the queue has no effect",
+                    self.withdrawn.isdisjoint(command.branch_ids),
+                    f"{command} is committed as entry {index}",
+                    meaningful=0 in command.counts,
+                )
 
     def leads(self, node: NodeRecord, term: int, log: Journal) -> None:
         """Checks the log and the votes of a new leader."""
@@ -430,7 +441,7 @@ class Judge:
             index > node.applied and all(map(self._is_empty, range(node.applied + 1, index))),
             f"{node.name} applies entry {index} after {node.applied}",
         )
-        node.applied = index
+        node.applied, answers = index, list(map(_frozen, answers))
         entry = self.log.get(index)
         if entry is None:
             self.report("only committed entries are applied", f"{node.name} applies entry {index}")
@@ -451,7 +462,7 @@ class Judge:
     def _one_effect(self, command: Command, answer: Applied) -> None:
         """Checks that a command which is in the log twice has one effect and one answer."""
         first = self._results.setdefault(command.command_id, answer)
-        if isinstance(command, RegisterRequest | RegisterBranches | CloseBranches):
+        if isinstance(command, RegisterRequest | RegisterBranches | RegisterMany | CloseBranches):
             self.check(
                 "one effect per command",
                 first.result == answer.result and (first is answer or not answer.events),
@@ -520,6 +531,17 @@ class Judge:
             meaningful=before < floor,
         )
         self.floor = max(self.floor, found)
+
+
+def _frozen(answer: Applied) -> Applied:
+    """Returns an answer without objects of the state, which change and equal only themselves."""
+    events: list[Any] = [
+        [(one.request_id, one.branch_id, one.revision, one.sequence) for one in event.branches]
+        if isinstance(event, RequestsOpened)
+        else event
+        for event in answer.events
+    ]
+    return replace(answer, events=tuple(events))
 
 
 def _commands_in(payload: bytes) -> tuple[Command, ...]:

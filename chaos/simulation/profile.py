@@ -10,6 +10,7 @@ import random
 from dataclasses import dataclass, field, fields, replace
 
 from chaos.simulation.disk import DiskSpeed
+from rendezvous_raft.core.commands import GROUPS_VERSION, WRITERS_VERSION
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.types import Region
@@ -95,9 +96,11 @@ class Profile:
     expires: bool = False
     """Whether some requests expire, revive and are looked up (`versions.py`)."""
     batches: bool = False
-    """Whether a write shares its proposal with commands that their callers give up."""
+    """Whether a write shares its proposal with commands or parts that are given up."""
     old_members: int = 0
     """Number of founders that begin with an older version, and are upgraded during the run."""
+    old_version: int = GROUPS_VERSION
+    """The newest version of the commands that they know."""
     regions: tuple[str, ...] = ("eu",)
     """The regions of the members n1, n2 and so on, in turn."""
     preferred_regions: tuple[str, ...] = ()
@@ -197,4 +200,7 @@ def with_versions(profile: Profile, rng: random.Random) -> Profile:
     """Adds expiry and batches, and old members to half of the profiles whose members stay."""
     is_stable = not profile.spares and not {*profile.faults} & {*IDENTITY_FAULTS}
     old_members = rng.randint(1, profile.nodes) if is_stable and rng.random() < 0.5 else 0
-    return replace(profile, expires=True, batches=True, old_members=old_members)
+    old_version = rng.choice((GROUPS_VERSION, WRITERS_VERSION))
+    return replace(
+        profile, expires=True, batches=True, old_members=old_members, old_version=old_version
+    )

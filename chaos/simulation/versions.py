@@ -1,7 +1,7 @@
 """Simulates an upgrade, and proposes the commands that the active version allows.
 
-An old member is a stand-in: it runs today's code, but says that it knows only version 2. It must
-never get a state of version 3. `tests/suites/releases` upgrades the real releases.
+An old member is a stand-in: it runs today's code, but says that it knows only an older version. It
+must never get a newer state or command. `tests/suites/releases` upgrades the real releases.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
-from chaos.semantics.late_commands import AT_MS, draw_command
+from chaos.semantics.late_commands import AT_MS, draw_command, draw_many
 from chaos.semantics.reference import Reference, differences
 from chaos.simulation.host import Host
 from chaos.simulation.judge import Judge
@@ -19,8 +20,16 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.workload import Facts
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, ActivateVersion, BeginPast, Command
+from rendezvous_raft.core.commands import (
+    BATCHES_VERSION,
+    EVIDENCE_VERSION,
+    ActivateVersion,
+    BeginPast,
+    Command,
+    RegisterMany,
+)
 from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.types import CommandId
 
 PAUSE_S = 1.0
@@ -43,6 +52,8 @@ class Versions:
         self.upgrades = 0
         self.new_commands = 0
         """The committed commands that were applied by the rules of version 3."""
+        self.many_commands = 0
+        """The committed `RegisterMany`."""
         self._scheduler = scheduler
         self._hosts = hosts
         self._profile = profile
@@ -55,7 +66,7 @@ class Versions:
         """Chooses the old members. Call it before the first process starts."""
         profile, rng = self._profile, self._rng
         for host in rng.sample(self._hosts[: profile.nodes], profile.old_members):
-            host.is_old = True
+            host.old_version = profile.old_version
             self._scheduler.after(rng.uniform(0.1, 0.6) * profile.heal_s, self._upgrade, host)
         if profile.expires:
             self._scheduler.after(PAUSE_S, self._operate)
@@ -65,7 +76,7 @@ class Versions:
             self._scheduler.after(PAUSE_S, self._upgrade, host)
             return
         self.upgrades += 1
-        host.is_old = False
+        host.old_version = None
         if host.process is not None:
             host.kill(power=False)
             host.start()
@@ -79,22 +90,36 @@ class Versions:
         if host.is_up:
             host.run(lambda: self._propose(host), self._over)
 
-    async def _propose(self, host: Host) -> None:
+    def are_newest(self, hosts: Sequence[Host]) -> bool:
+        """Returns whether the newest version is active on these running hosts, if it has to be."""
+        return not self._profile.expires or all(
+            host.running.engine.state.state.version == COMMAND_VERSION for host in hosts
+        )
+
+    def finish(self) -> None:
+        """Lets a leader activate the newest version, if chance has not done so."""
+        for host in self._hosts:
+            if host.is_up and host.is_leader and not self.are_newest([host]):
+                host.run(partial(self._propose, host, 1), self._over)
+
+    async def _propose(self, host: Host, count: int = BURST) -> None:
         process = host.running
         deadline_s = process.loop.time() + self._profile.deadline_s
-        for _ in range(BURST):
+        for _ in range(count):
             await process.engine.propose(self._next_command(host), deadline_s=deadline_s)
 
     def _next_command(self, host: Host) -> Command:
         self._proposed += 1
         command_id = CommandId(b"v%06d" % self._proposed)
         engine = host.running.engine
-        state, known = engine.state.state, min(engine.status().command_version, EVIDENCE_VERSION)
+        state, known = engine.state.state, engine.status().command_version
         if host.is_leader and known > state.version:
             return ActivateVersion(command_id, known)
         is_upgraded = state.version >= EVIDENCE_VERSION
         if is_upgraded and state.past is None:
             return BeginPast(command_id, "", AT_MS - 60, AT_MS - 60, 10)
+        if state.version >= BATCHES_VERSION and self._rng.random() < 0.3:
+            return draw_many(self._rng, command_id)
         keep = ",".join(self._facts.requests)
         return draw_command(self._rng, command_id, is_upgraded=is_upgraded, keep=keep)
 
@@ -111,6 +136,7 @@ class Versions:
         for index in range(2, judge.last_committed + 1):
             for command in judge.log[index].commands:
                 self.new_commands += machine.state.past is not None
+                self.many_commands += isinstance(command, RegisterMany)
                 found, expected = machine.apply(command).result, reference.apply(command)
                 if found != expected:
                     wrong.append(f"{command} gives {found}; the model has {expected}")
@@ -120,4 +146,10 @@ class Versions:
             not wrong,
             "; ".join(wrong[:1]),
             meaningful=machine.state.past is not None,
+        )
+        judge.check(
+            "the upgrade reaches the newest version",
+            machine.state.version == COMMAND_VERSION,
+            f"the cluster ends with version {machine.state.version}",
+            meaningful=self.upgrades > 0,
         )

@@ -12,19 +12,23 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from chaos.semantics.parts import parts
 from chaos.simulation.host import Host
 from chaos.simulation.judge import Judge
 from chaos.simulation.profile import Profile
 from chaos.simulation.scheduler import Scheduler
 from chaos.simulation.trace import Trace
 from rendezvous_raft import errors
+from rendezvous_raft.core import batches
 from rendezvous_raft.core.commands import (
+    BATCHES_VERSION,
     Barrier,
     Close,
     CloseBranches,
     Command,
     NewBranch,
     RegisterBranches,
+    RegisterMany,
     RegisterRequest,
 )
 from rendezvous_raft.core.results import Applied
@@ -134,7 +138,9 @@ class Clients:
             return
         chosen = self._rng.random()
         host = home if self._rng.random() < 0.8 else self._rng.choice(self._hosts)
-        if chosen < 0.6:
+        if chosen < 0.2 and self._takes_many(host):
+            self._try(Write(self._draw_many()), home, host)
+        elif chosen < 0.6:
             self._try(Write(self._draw_command()), home, host)
         else:
             self._read(home, host, session=chosen > 0.9)
@@ -170,6 +176,30 @@ class Clients:
         region = rng.choice(branch.regions or (Region(""),))
         return CloseBranches(command_id, (Close(branch.branch_id, region),), at_ms=number)
 
+    def _takes_many(self, host: Host) -> bool:
+        """Returns whether a node would make one command of several registrations."""
+        if not (self._profile.batches and host.is_up):
+            return False
+        return host.running.engine.state.state.version >= BATCHES_VERSION
+
+    def _draw_many(self) -> RegisterMany:
+        """Returns registrations for new and known requests. `_try` gives up the first and last."""
+        facts, rng = self.facts, self._rng
+        registrations = []
+        count = rng.randint(3, 5)
+        for place in range(count):
+            number = self.new_id()
+            is_new = not facts.requests or rng.random() < 0.6
+            request_id = RequestId(f"r{number}") if is_new else rng.choice(facts.requests[-8:])
+            branches = tuple(self._draw_branch(number, i) for i in range(rng.choice((1, 1, 2))))
+            registrations.append(RegisterBranches(CommandId(b""), request_id, branches, 0))
+            if 0 < place < count - 1:
+                facts.requests += [request_id] * is_new
+                facts.branches += branches
+        self._judge.withdrawn.update(one.branch_id for one in registrations[0].branches)
+        command_id = CommandId(b"c%06d" % number)
+        return batches.merge(command_id, registrations, at_ms=number, caller="", bytes_max=2**20)
+
     def _draw_branch(self, number: int, position: int) -> NewBranch:
         regions = self._rng.sample(REGIONS, self._rng.randint(0, 3))
         return NewBranch(
@@ -194,6 +224,15 @@ class Clients:
             command = tried.command
             if not self._profile.batches:
                 return await engine.propose(command, deadline_s=deadline_s, may_delay=may_delay)
+            if isinstance(command, RegisterMany):
+                count = len(command.counts)
+                many = engine.submit(
+                    (command,), deadline_s=deadline_s, may_delay=may_delay, parts=count
+                )
+                many.reduce(command := batches.without(command, 0))
+                rest = batches.without(command, count - 1)
+                loop.call_later(self._rng.random() ** 4 * timeout_s, many.reduce, rest)
+                return cast("Applied", (await many.answer)[0])
             unsent, late = (Barrier(CommandId(b"w%06d" % self.new_id())) for _ in range(2))
             submitted = engine.submit(
                 (unsent, late, command), deadline_s=deadline_s, may_delay=may_delay
@@ -259,6 +298,8 @@ class Clients:
         self.outcomes.acknowledged += 1
         if isinstance(command, RegisterBranches):
             self.facts.registered.append(command)
+        elif isinstance(command, RegisterMany):
+            self.facts.registered += filter(None, list(parts(command))[1:-1])
         elif isinstance(command, CloseBranches):
             self.facts.closed.append(command)
         elif isinstance(command, RegisterRequest):

@@ -281,6 +281,7 @@ class World:
             for number, host in enumerate(self.hosts):
                 if host.name not in accepted and host.is_up and self._is_member(host):
                     self._write(host, number, accepted)
+            self.versions.finish()
             self.advance(self.profile.quiet_s / 8)
         if judge.violations or not (must_recover or self._has_converged(accepted)):
             return
@@ -300,7 +301,8 @@ class World:
 
     def _is_settled(self, accepted: dict[str, None]) -> bool:
         return self._has_converged(accepted) and (
-            bool(self.judge.violations) or self.watchers.are_settled()
+            bool(self.judge.violations)
+            or (self.watchers.are_settled() and self.versions.are_newest(self.members()))
         )
 
     def _has_converged(self, accepted: dict[str, None]) -> bool:
@@ -406,6 +408,7 @@ class World:
                 "group streams": self.watchers.streams,
                 "upgraded members": self.versions.upgrades,
                 "commands under version 3": self.versions.new_commands,
+                "commands with several registrations": self.versions.many_commands,
                 "syncs": sum(host.disk.syncs for host in self.hosts),
                 "process starts": sum(host.starts for host in self.hosts),
                 "halts": sum(host.halts for host in self.hosts),

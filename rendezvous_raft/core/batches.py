@@ -1,12 +1,12 @@
 """Makes one command of several registrations, and takes it apart again.
 
-`RegisterMany` means exactly what its `parts` mean, one after the other. It is shorter in the log,
+`RegisterMany` means exactly what its parts mean, one after the other. It is shorter in the log,
 and quicker to decode and to apply, because its branches share their names and sets of regions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
@@ -88,14 +88,6 @@ def without(command: RegisterMany, place: int) -> RegisterMany:
         branch_ids=branch_ids[:start] + branch_ids[end:],
         shape_numbers=numbers[:start] + numbers[end:],
     )
-
-
-def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:
-    """Yields each registration as a command, or None if it was withdrawn."""
-    end = 0
-    for request_id, count in zip(command.request_ids, command.counts, strict=True):
-        end += count
-        yield part(command, request_id, range(end - count, end)) if count else None
 
 
 def part(command: RegisterMany, request_id: RequestId, positions: range) -> RegisterBranches:

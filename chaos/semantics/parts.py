@@ -1,0 +1,21 @@
+"""Says what a `RegisterMany` means: its parts, one after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+
+from rendezvous_raft.core.commands import RegisterBranches, RegisterMany
+
+
+def parts(command: RegisterMany) -> Iterator[RegisterBranches | None]:
+    """Yields each registration as a command with the same id, or None if it was withdrawn."""
+    branches = (
+        replace(command.shapes[number], branch_id=branch_id)
+        for branch_id, number in zip(command.branch_ids, command.shape_numbers, strict=True)
+    )
+    for request_id, count in zip(command.request_ids, command.counts, strict=True):
+        own = tuple(islice(branches, count))
+        part = RegisterBranches(command.command_id, request_id, own, command.at_ms, command.caller)
+        yield part if count else None
