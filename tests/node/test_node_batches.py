@@ -13,11 +13,13 @@ from node_bench import Book
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.core.commands import BATCHES_VERSION, WRITERS_VERSION
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.system import RandomIds
 from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig
+from rendezvous_raft.replication.codec import decode_command
 from rendezvous_raft.replication.local import LocalReplicator
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.server.api.drain import DrainSignal
@@ -29,10 +31,11 @@ from rendezvous_raft.server.api.rpcs import Call
 class Stream:
     """A stream to a node whose engine keeps all proposals in its queue until `commit`."""
 
-    def __init__(self, **settings):
+    def __init__(self, version, **settings):
         limits, clock, ids = NodeLimits(**settings), LoopClock(), RandomIds()
         member = MemberConfig("n1", "eu", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
         self.engine = LocalReplicator(member, machine=STORE, limits=limits, clock=clock)
+        self.engine.state.state.version = self.version = version
         self.book, self.registry, self.results = Book(), MetricsRegistry(), {}
         self.node = Node(
             name="n1",
@@ -74,7 +77,12 @@ class Stream:
 
     @property
     def queued(self):
-        return [proposal.count for proposal in self.engine._commits._waiting]
+        return [proposal.weight for proposal in self.engine._commits._waiting]
+
+    @property
+    def kinds(self):
+        encoded = [one for waiting in self.engine._commits._waiting for one in waiting.encoded]
+        return [type(decode_command(one)).__name__ for one in encoded]
 
     @property
     def registered(self):
@@ -90,9 +98,15 @@ class Stream:
         return self.registry._registry.get_sample_value(name, {**labels, "grpc_code": code})
 
 
+@pytest.fixture(params=[WRITERS_VERSION, BATCHES_VERSION])
+def version(request):
+    """The active version: the older one while a member knows no other."""
+    return request.param
+
+
 @pytest.fixture
-async def stream(request):
-    stream = Stream(**getattr(request, "param", {}))
+async def stream(request, version):
+    stream = Stream(version, **getattr(request, "param", {}))
     yield stream
     await stream.end()
     await stream.commit()
@@ -121,6 +135,8 @@ async def test_a_message_is_one_proposal_and_each_item_is_counted(stream):
     # semantics: W7
     await stream.send(*(registration(i, timeout_ms=10_000 - i) for i in range(40)))
     assert stream.queued == [40]
+    is_merged = stream.version >= BATCHES_VERSION
+    assert stream.kinds == (["RegisterMany"] if is_merged else ["RegisterBranches"] * 40)
     assert stream.node.statistics().proposals_in_flight == 40
     await stream.commit()
     answers = [stream.results[i].register_branch for i in range(40)]
@@ -156,9 +172,20 @@ async def test_the_limit_of_the_node_refuses_only_what_is_beyond_it(stream):
     assert stream.book.limits == ["proposals_in_flight_max"] * 2
 
 
+@limited(proposals_in_flight_max=5)
+async def test_the_limit_counts_the_items_of_earlier_messages_until_they_are_cancelled(stream):
+    await stream.send(*map(registration, range(4)))
+    await stream.send(cancelled=[1])
+    await advance(0.15)  # the engine looks at its queue
+    await stream.send(*map(registration, range(4, 7)))
+    assert stream.codes == {6: "overloaded"}
+    await stream.commit()
+    assert stream.registered == [0, 2, 3, 4, 5]
+
+
 @limited(entry_commands_max=4, entry_bytes_max=1_024)
 async def test_no_proposal_is_larger_than_an_entry(stream):
-    large = [registration(i, {"locator": b"x" * 400}) for i in (5, 6, 7)]
+    large = [registration(i, {"locator": b"%d" % i * 400}) for i in (5, 6, 7)]
     await stream.send(*map(registration, range(5)), *large)
     assert stream.queued == [4, 3, 1]
     await stream.commit()

@@ -60,7 +60,7 @@ async def test_a_batch_of_registrations_starts_no_task(bench: NodeBench) -> None
         await settle()
         tasks = len(asyncio.all_tasks())
         await send(*map(registration, range(50)))
-        assert (len(bench.engine.proposals), len(asyncio.all_tasks())) == (50, tasks)
+        assert (len(bench.engine.proposals), len(asyncio.all_tasks())) == (1, tasks)
         bench.engine.commit()
         await settle()
     assert [results[i].register_branch.branch_id for i in range(50)] == [f"b{i}" for i in range(50)]
@@ -78,13 +78,25 @@ async def test_writes_are_proposed_in_the_order_of_their_items(bench: NodeBench)
     assert results[3].close_branch.closed
 
 
-async def test_each_registration_fails_on_its_own(bench: NodeBench) -> None:
-    bench.engine.fail_next(errors.NoLeader("none"))
+@pytest.mark.parametrize(
+    ("version", "faults", "expected"),
+    [
+        (5, 1, ["no_leader", "", "conflict", "invalid", ""]),
+        (6, 0, ["", "", "conflict", "invalid", ""]),
+        (6, 1, ["no_leader", "no_leader", "no_leader", "invalid", "no_leader"]),
+    ],
+)
+async def test_a_registration_fails_on_its_own_or_with_its_command(
+    bench: NodeBench, version: int, faults: int, expected: list[str]
+) -> None:
+    bench.engine.state.state.version = version
+    for _ in range(faults):
+        bench.engine.fail_next(errors.NoLeader("none"))
     conflicting, invalid = registration(3, "b2", "other"), registration(4, service="")
     async with stream_to(bench) as (send, results):
         await send(registration(1), registration(2), conflicting, invalid, registration(5))
     codes = [results[sequence].failure.code for sequence in range(1, 6)]
-    assert codes == ["no_leader", "", "conflict", "invalid", ""]
+    assert codes == expected
     bench.nothing_is_left()
 
 

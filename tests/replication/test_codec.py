@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rendezvous_raft.core import batches
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.protocol.shard_map import Endpoint, Shard, ShardMap, ShardState
 from rendezvous_raft.replication.codec import (
@@ -56,7 +57,18 @@ shards = st.builds(
     identities,
     st.tuples(st.builds(Endpoint, texts, texts)),
 )
+registrations = st.builds(
+    c.RegisterBranches, ids, texts, st.lists(branches, max_size=2).map(tuple), counts
+)
 COMMANDS = {
+    c.RegisterMany: st.builds(
+        batches.merge,
+        ids,
+        st.lists(registrations, min_size=1, max_size=3),
+        at_ms=counts,
+        caller=texts,
+        bytes_max=st.just(2**20),
+    ),
     c.RegisterRequest: st.builds(c.RegisterRequest, ids, texts, counts),
     c.RegisterBranches: st.builds(
         c.RegisterBranches, ids, texts, st.lists(branches, max_size=3).map(tuple), counts
@@ -175,7 +187,7 @@ def test_an_entry_that_is_cut_off_is_found(carried: list[c.Command], data: st.Da
         (msgpack.packb([1, b"o"]), "not an entry"),
         (msgpack.packb(7), "not an entry"),
         (msgpack.packb([1, b"o", 1]) + b"\x93\x01", "cut off"),
-        (msgpack.packb([1, b"o", 1]) + msgpack.packb([6, "barrier", b"c"]), "unknown command v6"),
+        (msgpack.packb([1, b"o", 1]) + msgpack.packb([7, "barrier", b"c"]), "unknown command v7"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([[], "barrier", b"c"]), "unknown command v"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([2, "barrier", b"c"]), "unknown kind"),
         (
@@ -187,12 +199,57 @@ def test_an_entry_that_is_cut_off_is_found(carried: list[c.Command], data: st.Da
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "barrier", "c"]), "unknown kind"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "pulse", b"c", 1, 2]), "fields"),
         (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "pulse", b"c", True]), "fields"),
-        (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "activate", b"c", 6]), "not supported"),
+        (msgpack.packb([1, b"o", 1]) + msgpack.packb([1, "activate", b"c", 7]), "not supported"),
     ],
 )
 def test_an_unknown_entry_says_what_is_unknown(encoded: bytes, reason: str) -> None:
     with pytest.raises(CodecError, match=reason):
         decode_entry(encoded)
+
+
+SHAPE = ["", "shop", "", 1, [], "", "", True, b""]
+MANY = {
+    "requests": ["r1", "r2"],
+    "counts": [2, 0],
+    "branches": ["b1", "b2"],
+    "numbers": [0, 0],
+    "shapes": [SHAPE],
+    "at_ms": 1,
+}
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"requests": [], "counts": [], "branches": [], "numbers": []},
+        {"requests": ["r1"]},
+        {"requests": ["r1", 2]},
+        {"requests": "r1"},
+        {"counts": [2]},
+        {"counts": [2, 1]},
+        {"counts": [1, 0]},
+        {"counts": [3, -1]},
+        {"counts": [True, True]},
+        {"counts": [1.0, 1]},
+        {"counts": b"\x02\x00"},
+        {"branches": ["b1"]},
+        {"branches": ["b1", None]},
+        {"numbers": [0]},
+        {"numbers": [0, 1]},
+        {"numbers": [0, -1]},
+        {"shapes": []},
+        {"shapes": "x"},
+        {"shapes": 1},
+        {"shapes": [SHAPE[:-1]]},
+        {"at_ms": "1"},
+        {"caller": "only in many-by"},
+    ],
+    ids=repr,
+)
+def test_registrations_whose_columns_do_not_fit_are_refused(changed) -> None:
+    assert decode_command(msgpack.packb([6, "many", b"c", *MANY.values()])).counts == (2, 0)
+    with pytest.raises(CodecError, match="fields of 'many'"):
+        decode_command(msgpack.packb([6, "many", b"c", *(MANY | changed).values()]))
 
 
 def test_a_deeply_nested_value_is_a_codec_error() -> None:

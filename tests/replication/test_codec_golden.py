@@ -129,7 +129,24 @@ COMMANDS_OF_5 = {
     "closes-by": c.CloseBranches(ID, (c.Close("b1", all_regions=True),), 1_700_000, "api"),
     "activate": c.ActivateVersion(ID, 5),
 }
-ALL = {1: COMMANDS, 2: COMMANDS_OF_2, 3: COMMANDS_OF_3, 4: COMMANDS_OF_4, 5: COMMANDS_OF_5}
+SHAPES = (
+    c.NewBranch("", "shop"),
+    c.NewBranch("", "post", "t", BranchKind.REGIONAL, ("eu", "us"), "z", "b1", False, b"key"),
+)
+COLUMNS = (R1, "req-2", "req-3"), (2, 0, 1), ("b1", "b2", "b3"), (0, 1, 0), SHAPES
+COMMANDS_OF_6 = {
+    "many": c.RegisterMany(ID, *COLUMNS, 1_700_000_000_000),
+    "many-by": c.RegisterMany(ID, *COLUMNS, 1_700_000_000_000, "api"),
+    "activate": c.ActivateVersion(ID, 6),
+}
+ALL = {
+    1: COMMANDS,
+    2: COMMANDS_OF_2,
+    3: COMMANDS_OF_3,
+    4: COMMANDS_OF_4,
+    5: COMMANDS_OF_5,
+    6: COMMANDS_OF_6,
+}
 CASES = [(version, name) for version, commands in ALL.items() for name in commands]
 
 
@@ -173,6 +190,8 @@ def test_an_entry_may_have_commands_of_several_versions() -> None:
     assert decode_entry(golden(4)["entry"]) == entry
     entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_5["closes-by"]))
     assert decode_entry(golden(5)["entry"]) == entry
+    entry = Entry(b"o", 1, (COMMANDS["request"], COMMANDS_OF_6["many"]))
+    assert decode_entry(golden(6)["entry"]) == entry
 
 
 def test_what_version_1_knows_is_written_as_version_1() -> None:

@@ -348,7 +348,7 @@ async def with_delayed_commands(**options):
 async def test_commands_that_nobody_waits_for_share_an_entry():
     # semantics: W8
     bench, calls = await with_delayed_commands()
-    await advance(0.035)
+    await advance(0.085)
     assert bench.taken == [[b"1"]]
     await advance(0.01)
     assert bench.taken == [[b"1"], [b"2", b"3"]]
@@ -378,7 +378,7 @@ async def test_a_hurry_ends_the_delay_for_a_while():
     bench.apply(bench.batches[1])
     await asyncio.gather(*calls)
     await advance(HURRY_S + 0.01)
-    assert bench.commits.delay_s == 0.05
+    assert bench.commits.delay_s == 0.1
 
 
 @in_virtual_time
@@ -387,3 +387,26 @@ async def test_no_command_is_delayed_near_its_deadline():
     assert bench.taken[1:] == [[b"2", b"3"]]
     bench.apply(bench.batches[1])
     await asyncio.gather(*calls)
+
+
+@in_virtual_time
+async def test_a_command_with_parts_counts_each_until_it_is_reduced():
+    bench = Bench(proposals_in_flight_max=5)
+    commits, deadline_s = bench.commits, now_s() + 10
+    proposal = commits.submit([b"abcd"], deadline_s, parts=4)
+    with pytest.raises(errors.Overloaded):
+        commits.submit([b"ef"], deadline_s, parts=2)
+    proposal.reduce(b"abc")
+    proposal.reduce(b"ab")
+    await settle()
+    assert (bench.taken, len(commits), commits._bytes) == ([[b"ab"]], 2, 2)
+    proposal.reduce(b"a")
+    commits.resend()
+    assert (bench.taken[1], len(commits)) == ([b"ab"], 2), "it may be in a log"
+    commits.returned(bench.batches[0].sequence)
+    commits.wake()
+    await settle()
+    assert (bench.taken[2], len(commits)) == ([b"a"], 1)
+    bench.apply(bench.batches[2])
+    assert len(await proposal.answer) == 1
+    assert (len(commits), commits._queued, commits._bytes) == (0, 0, 0)

@@ -233,11 +233,13 @@ def test_f9_who_asks_about_a_term_that_has_begun_is_told(bench: RaftBench) -> No
 def test_f9_a_leader_without_a_majority_steps_down(bench: RaftBench) -> None:
     bench.live(1)
     bench.cut("a")
-    end_s = bench.clock.now_s + bench.timers.election_max_s
+    heard_s = bench["a"].raft.progress["b"].heard_s
+    assert bench.clock.now_s - heard_s <= bench.timers.idle_heartbeat_s
+    end_s = heard_s + bench.timers.election_max_s
     while bench.clock.now_s < end_s - bench.timers.heartbeat_s:
         bench.advance(bench.timers.heartbeat_s)
         assert bench["a"].raft.is_leader
-    bench.advance(3 * bench.timers.heartbeat_s)
+    bench.advance(2 * bench.timers.heartbeat_s)
     assert not bench["a"].raft.is_leader
     assert bench["a"].raft.leader is None
     assert bench["a"].leaders[-1] is None

@@ -95,7 +95,7 @@ def test_a_request_that_was_kept_ends_with_the_leadership(bench: RaftBench, *, v
     comes_back(bench, LIVING)
     bench.live(60)
     bench.cut("b")
-    bench["a"].raft.election_deadline_s = bench.clock.now_s
+    bench.campaign("a")
     bench.live(3)
     assert [name for name in bench.leaders() if name != "b"] == (["a"] if votes else [])
     bench.heal()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import ANY
+
 import msgpack
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvous_raft.core import groups, queries, snapshot
+from rendezvous_raft.core import batches, groups, queries, snapshot
 from rendezvous_raft.core.commands import (
     ActivateVersion,
     Barrier,
@@ -21,6 +23,7 @@ from rendezvous_raft.core.commands import (
     NewBranch,
     Pulse,
     RegisterBranches,
+    RegisterMany,
     RegisterNumbered,
     RegisterRequest,
     RenewMembers,
@@ -28,7 +31,7 @@ from rendezvous_raft.core.commands import (
 )
 from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
-from rendezvous_raft.core.results import Applied
+from rendezvous_raft.core.results import Applied, ManyRegistered
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.types import (
     BranchId,
@@ -81,14 +84,19 @@ any_scope = st.builds(
     waiter_service=names,
     wait_dependencies=st.booleans(),
 )
+any_registration = st.builds(
+    RegisterBranches, command_ids, names, st.lists(any_branch, max_size=4).map(tuple), numbers
+)
 any_command: st.SearchStrategy[Command] = st.one_of(
     st.builds(RegisterRequest, command_ids, names, numbers),
-    st.builds(
-        RegisterBranches,
+    any_registration,
+    st.builds(  # the codec refuses columns that do not fit together
+        batches.merge,
         command_ids,
-        names,
-        st.lists(any_branch, max_size=4).map(tuple),
-        numbers,
+        st.lists(any_registration, max_size=3),
+        at_ms=numbers,
+        caller=names,
+        bytes_max=st.just(2**20),
     ),
     st.builds(
         RegisterNumbered,
@@ -137,8 +145,12 @@ any_command: st.SearchStrategy[Command] = st.one_of(
 @given(st.lists(any_command, max_size=30), small_limits | st.just(StateLimits()))
 def test_apply_never_raises(history: list[Command], limits: StateLimits) -> None:
     machine = StateMachine(limits)
-    for number, command in enumerate(history, start=1):
+    number = 0
+    for command in history:
         applied = machine.apply(command)
+        number += 1
+        if isinstance(command, RegisterMany) and applied.result == ManyRegistered(number, ANY):
+            number += len(command.counts[1:])  # unless it got the answer to an earlier command
         assert isinstance(applied, Applied)
         assert applied.revision == machine.revision == number
     rows = [msgpack.unpackb(msgpack.packb(row)) for row in snapshot.rows(machine.state)]

@@ -14,13 +14,13 @@ from versions import (
     Monitor,
     Node,
     application,
-    first_command_version,
+    command_versions_of,
     free_address,
     leaves,
 )
 
 from rendezvous_raft import Client, Status
-from rendezvous_raft.core.commands import EVIDENCE_VERSION
+from rendezvous_raft.replication.codec import COMMAND_VERSION
 from scripts.check_releases import RELEASES, describe, unaccepted
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -71,7 +71,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
     nodes = first, second, third = [Node(tmp_path, name) for name in ("n1", "n2", "n3")]
     members = [f'[[members]]\n{node.entry}raft_address = "{free_address()}"\n' for node in nodes]
     monitor = Monitor(tmp_path, nodes)
-    old_commands = first_command_version(release)
+    first_commands, old_commands = command_versions_of(release)
     with ExitStack() as stack:
         for node in nodes:
             node.configure("".join(members))
@@ -79,7 +79,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
         stack.enter_context(monitor.run(release))
         for daemon in (*nodes, monitor):
             daemon.wait_until_ready()
-        until_sync(lambda: command_versions(nodes) == {old_commands}, "the start")
+        until_sync(lambda: command_versions(nodes) == {first_commands}, "the start")
 
         with load([release, CURRENT], nodes, monitor) as (progress, finished):
 
@@ -93,6 +93,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
             # An old leader with a new follower, and a new leader with old followers.
             restart(first, CURRENT)
             CURRENT.command(f"cluster transfer-leader n1 --endpoints {first.grpc}")
+            until_sync(lambda: command_versions(nodes) == {old_commands}, "what the release knows")
             progress()
             # The way back is open while an old member remains, even after a snapshot.
             assert CURRENT.command(f"cluster snapshot --endpoints {first.grpc}")["size_bytes"] > 0
@@ -101,7 +102,7 @@ def test_a_rolling_upgrade_under_load_fails_no_call_and_loses_nothing(release, t
             restart(second, CURRENT)
             assert command_versions(nodes) == {old_commands}
             restart(third, CURRENT)
-            until_sync(lambda: command_versions(nodes) == {EVIDENCE_VERSION}, "the activation")
+            until_sync(lambda: command_versions(nodes) == {COMMAND_VERSION}, "the activation")
             progress()
 
         # A wait ends before its close is committed, so the last closes may be in flight.

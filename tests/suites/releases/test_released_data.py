@@ -13,7 +13,7 @@ from support.waiting import until_sync
 from versions import HERE, Node, application, leaves, releases_with, unpack
 
 from rendezvous_raft import Client, RendezvousContext, RequestExpired, Status, use_context
-from rendezvous_raft.core.commands import EVIDENCE_VERSION
+from rendezvous_raft.replication.codec import COMMAND_VERSION
 from scripts.check_releases import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -39,7 +39,7 @@ def check_contents(release, node):
     with node.run(CURRENT), Client(node.grpc) as client:
         node.wait_until_ready()
         until_sync(
-            lambda: node.status()["commands"]["version"] == EVIDENCE_VERSION, "the activation"
+            lambda: node.status()["commands"]["version"] == COMMAND_VERSION, "the activation"
         )
         client.take_snapshot()
     with node.run(CURRENT), Client(node.grpc, region="us") as client:

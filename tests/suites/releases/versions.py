@@ -23,11 +23,12 @@ def application(version, *arguments):
     return version.answer(APPLICATION, *arguments)
 
 
-def first_command_version(version):
-    """Returns the version of the commands that a cluster without shards activates."""
+def command_versions_of(version):
+    """Returns the version of the commands that it activates without shards, and its newest."""
     program = (
         "from rendezvous_raft.core import commands; from rendezvous_raft.replication import codec;"
-        "print(getattr(commands, 'EVIDENCE_VERSION', codec.COMMAND_VERSION))"
+        "newest = codec.COMMAND_VERSION;"
+        "print([getattr(commands, 'EVIDENCE_VERSION', newest) if newest < 6 else newest, newest])"
     )
     return version.answer("-c", program)
 
