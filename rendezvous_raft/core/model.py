@@ -43,7 +43,7 @@ BRANCH_BYTES = 487
 """Estimated memory of a branch with empty ids and no names, with its place in every index."""
 TEMPLATE_BYTES = 600
 """Estimated memory of a template, with its key and the queue that its service may need."""
-UNPACKED_MAX = 2_000
+UNPACKED_MAX = 1_000
 """The most recently settled requests stay unpacked: waits and further writes come soon."""
 PACKED_BRANCHES_MAX = 32
 """A request with more branches stays unpacked, because each read would unpack all of them."""

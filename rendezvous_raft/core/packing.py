@@ -5,9 +5,10 @@ one tuple:
 
     (numbers, branch id, template, branch id, template, ..., rarities)
 
-`numbers` has every time, revision and sequence number in 8 bytes each. The branch ids are the
-strings that the index of branches holds anyway. Few requests have `rarities`: parents, dependants,
-locators of their own, callers that closed a branch, or doubts. The others end without that element.
+`numbers` has every time, revision and sequence number. The times of branches count from that of the
+request, and take 4 bytes each. The branch ids are the strings that the index of branches holds
+anyway. Few requests have `rarities`: parents, dependants, locators of their own, callers that closed
+a branch, or doubts. The others end without that element.
 
 The form exists only in memory. Snapshots and digests have the unpacked content, so replicas need
 not agree on which requests are packed. A packed request never changes. Readers get an unpacked
@@ -41,8 +42,8 @@ class _Rarities(NamedTuple):
 
 
 def branch_layout(slots: int) -> struct.Struct:
-    """Returns the layout of `at_ms`, `revision`, `sequence` and so many times of closes."""
-    return struct.Struct(f"{3 + slots}q")
+    """Returns the layout of `revision`, `sequence`, `at_ms` and so many times of closes."""
+    return struct.Struct(f"=2q{1 + slots}i")
 
 
 def pack(request: Request) -> Packed | None:
@@ -53,8 +54,9 @@ def pack(request: Request) -> Packed | None:
         numbers = _HEAD.pack(request.at_ms, request.sequence, request.last_activity_ms)
         for branch in request.branches:
             template = branch.template
+            times: Any = (branch.at_ms, *(branch.closed_at_ms or ()))
             numbers += template.region_set.numbers.pack(
-                branch.at_ms, branch.revision, branch.sequence, *branch.closed_at_ms or ()
+                branch.revision, branch.sequence, *map((-request.at_ms).__add__, times)
             )
             fields += branch.branch_id, template
             if branch.parent_branch_id or branch.ended_by or branch.locator != template.locator:
@@ -102,7 +104,8 @@ def unpack_branch(request_id: RequestId, packed: Packed, branch_id: BranchId) ->
 def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int) -> Branch:
     template: Template = packed[position + 1]
     region_set = template.region_set
-    at_ms, revision, sequence, *closed_at_ms = region_set.numbers.unpack_from(packed[0], offset)
+    revision, sequence, *times = region_set.numbers.unpack_from(packed[0], offset)
+    at_ms, *closed_at_ms = map(_HEAD.unpack_from(packed[0])[0].__add__, times)
     parent_branch_id: Any = ""
     locator, ended_by = template.locator, ()
     if not len(packed) % 2:
@@ -133,7 +136,16 @@ def _branch_at(request_id: RequestId, packed: Packed, position: int, offset: int
 
 def plain_numbers_of(packed: Packed) -> list[int] | None:
     """Returns the numbers of the request and of each branch in turn, or None if it has rarities."""
-    return memoryview(packed[0]).cast("q").tolist() if len(packed) % 2 else None
+    if not len(packed) % 2:
+        return None
+    numbers, offset = [*_HEAD.unpack_from(packed[0])], _HEAD.size
+    for template in templates_of(packed):
+        layout = template.region_set.numbers
+        revision, sequence, *times = layout.unpack_from(packed[0], offset)
+        at_ms, *closed_at_ms = map(numbers[0].__add__, times)
+        numbers += at_ms, revision, sequence, *closed_at_ms
+        offset += layout.size
+    return numbers
 
 
 def branch_ids_of(packed: Packed) -> tuple[BranchId, ...]:
