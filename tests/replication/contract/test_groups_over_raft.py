@@ -14,7 +14,6 @@ from support.cluster import node_over
 from support.waiting import until
 
 from rendezvous_raft.core.commands import (
-    EVIDENCE_VERSION,
     GROUPS_VERSION,
     ActivateVersion,
     NewBranch,
@@ -109,7 +108,7 @@ async def test_the_leader_activates_what_every_member_says_it_knows(cluster: Raf
     async with pulsing_nodes(cluster):
         for engine in cluster.engines.values():
             await until(
-                lambda engine=engine: engine.state.state.version == EVIDENCE_VERSION, "it is active"
+                lambda engine=engine: engine.state.state.version == COMMAND_VERSION, "it is active"
             )
 
 
