@@ -242,12 +242,10 @@ class Raft:
         its log can become complete."""
         self.join_requests: dict[NodeName, JoinRequest] = {}
         """Requests to this leader that are not granted yet, by member."""
-        self._round = 0
-        self._heartbeat_due_s = 0.0
-        self._index_of_round = 0
-        """The end of the log when the last round began."""
+        self._round = self._index_of_round = 0
+        """The last round, and the end of the log when it began."""
+        self._heartbeat_due_s = self._offer_due_s = 0.0
         self._reads: list[PendingRead] = []
-        self._offer_due_s = 0.0
         self._durable_index = 0
         self._disk_progress_s = clock()
         """When the disk last stored something, or had nothing to store."""
