@@ -59,9 +59,13 @@ def _two_leaders_change_the_members(world: World) -> tuple[Host, bool]:
     assert order(s1, AddMember(joining)) == []
     world.advance(3.0)
     assert standing(world, s5.name) is Standing.JOINING
+    world.network.restore(s5.name, s1.name)
+    # The connection takes as long as an election timeout, so the others hear S1 until then.
+    while not s1.running.raft.progress[s5.name].match_index:
+        world.advance(STEP_S)
+    assert s5.name not in s1.running.raft.log.membership.voters()
     for other in rest:
         cut(world, (s1, other), (other, s1), (other, s5), (s5, other))
-    world.network.restore(s5.name, s1.name)
     ours, theirs = s1.running.raft.log, s5.running.raft.log
     while s5.name not in ours.membership.voters() or theirs.membership != ours.membership:
         world.advance(STEP_S)
