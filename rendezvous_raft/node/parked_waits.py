@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 
@@ -119,7 +119,7 @@ class ParkedWaits:
         return self._count
 
     @property
-    def parked_requests(self) -> Container[RequestId]:
+    def parked_requests(self) -> Collection[RequestId]:
         """The requests that have parked waits."""
         return self._parked
 

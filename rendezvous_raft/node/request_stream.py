@@ -8,7 +8,7 @@ no change can be missed between the first description and what follows it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Container, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import contextmanager
 
 from rendezvous_raft import errors
@@ -139,7 +139,7 @@ class RequestStreams:
                 del self._watchers[request_id]
 
     @property
-    def watched_requests(self) -> Container[RequestId]:
+    def watched_requests(self) -> Collection[RequestId]:
         """The requests that have streams."""
         return self._watchers
 

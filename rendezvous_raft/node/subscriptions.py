@@ -17,7 +17,7 @@ has become a member, it gets nothing. If that takes too long, it gets every bran
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -311,7 +311,7 @@ class Subscriptions:
         self._by_service: dict[Service, dict[Region, Feed]] = {}
 
     @property
-    def services(self) -> Container[Service]:
+    def services(self) -> Collection[Service]:
         """The services that have subscribers."""
         return self._by_service
 
