@@ -28,6 +28,7 @@ from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, Resu
 from rendezvous_raft.client._pipeline import Pipeline, StreamCall, timer
 from rendezvous_raft.client.background import Scheduler
 from rendezvous_raft.errors import Unavailable
+from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
@@ -55,45 +56,14 @@ _PLAIN_CHANNEL = "grpc._channel"
 """The module of channels without interceptors, such as those of tracing libraries."""
 
 
-class LongCalls:
-    """Spreads the long calls to an endpoint over several connections. Thread-safe.
-
-    Connection 0 carries the shared stream and all short calls. Connections 1, 2, … carry up to
-    `LONG_CALLS_PER_CONNECTION` long calls each.
-    """
-
-    def __init__(self) -> None:
-        # Reentrant: the garbage collector may end an abandoned stream while this thread has it.
-        self._lock = threading.RLock()
-        self._counts: dict[str, list[int]] = {}
-
-    def enter(self, endpoint: str) -> int:
-        """Counts a call that begins, and returns the number of the connection to use."""
-        with self._lock:
-            counts = self._counts.setdefault(endpoint, [])
-            index = next(
-                (i for i, count in enumerate(counts) if count < LONG_CALLS_PER_CONNECTION),
-                len(counts),
-            )
-            if index == len(counts):
-                counts.append(0)
-            counts[index] += 1
-            return index + 1
-
-    def leave(self, endpoint: str, number: int) -> None:
-        """Makes room on the connection of a call that ended."""
-        with self._lock:
-            self._counts[endpoint][number - 1] -= 1
-
-
 class Connection:
     """One gRPC channel, and whether it still answers.
 
     Threads share it without a lock: a lost update only replaces it a little early or late.
     """
 
-    def __init__(self, channel: grpc.Channel) -> None:
-        self.channel = channel
+    def __init__(self, channel: grpc.Channel, key: tuple[str, int]) -> None:
+        self.channel, self.key = channel, key
         self.pipeline: Pipeline | None = None
         self.uses = 1
         """Calls in progress, plus one until another connection replaces this one."""
@@ -170,9 +140,11 @@ class Connections:
         self._files = files
         self.reloaded_at = -math.inf
         """Calls that began after this monotonic time use the newest credentials."""
+        # Reentrant: the garbage collector may end an abandoned stream while this thread has it.
         self._lock = threading.RLock()
-        self._long_calls = LongCalls()
         self._newest: dict[tuple[str, int], Connection] = {}
+        """By endpoint and number. Connection 0 carries the shared stream and all short calls.
+        Connections 1, 2, … carry up to `LONG_CALLS_PER_CONNECTION` long calls each."""
         self.open: set[Connection] = set()
         """The newest connections, and replaced ones until their last call ends."""
         self.closed = threading.Event()
@@ -189,13 +161,13 @@ class Connections:
         if connection is not None and connection.pipeline is not None:
             return connection.pipeline
         with self._lock:
-            connection = self._acquire(endpoint, 0)
+            connection = self._acquire(endpoint, is_long=False)
             self.release(connection)
             if (
                 connection.pipeline is None
                 and type(connection.channel).__module__ == _PLAIN_CHANNEL
             ):
-                connection.pipeline = Pipeline(endpoint, _Link(self, endpoint, connection))
+                connection.pipeline = Pipeline(endpoint, _Link(self, connection))
             return connection.pipeline
 
     def use(self, connection: Connection) -> None:
@@ -213,33 +185,32 @@ class Connections:
             Unavailable: The client was closed.
         """
         started_at = time.monotonic()
-        number = self._long_calls.enter(endpoint) if is_long else 0
+        connection = self._acquire(endpoint, is_long=is_long)
         try:
-            connection = self._acquire(endpoint, number)
-            try:
-                yield connection
-            except grpc.RpcError as error:
-                if cast("FailedCall", error).code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
-                    connection.answered()
-                elif connection.is_dead(started_at):
-                    self.forget((endpoint, number), connection)
-                raise
-            else:
+            yield connection
+        except grpc.RpcError as error:
+            if cast("FailedCall", error).code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                 connection.answered()
-            finally:
-                self.release(connection)
+            elif connection.is_dead(started_at):
+                self.forget(connection)
+            raise
+        else:
+            connection.answered()
         finally:
-            if is_long:
-                self._long_calls.leave(endpoint, number)
+            self.release(connection)
 
-    def _acquire(self, endpoint: str, number: int) -> Connection:
+    def _acquire(self, endpoint: str, *, is_long: bool) -> Connection:
         with self._lock:
             if self.closed.is_set():
                 raise not_sent()
-            connection = self._newest.get((endpoint, number))
+            key = endpoint, int(is_long)
+            while is_long and key in self._newest:
+                if self._newest[key].uses <= LONG_CALLS_PER_CONNECTION:
+                    break
+                key = endpoint, key[1] + 1
+            connection = self._newest.get(key)
             if connection is None:
-                connection = Connection(self._open_channel(endpoint))
-                self._newest[endpoint, number] = connection
+                connection = self._newest[key] = Connection(self._open_channel(endpoint), key)
                 self.open.add(connection)
             connection.uses += 1
             return connection
@@ -256,12 +227,12 @@ class Connections:
         with suppress(RuntimeError):  # the process is about to exit
             threading.Thread(target=connection.channel.close, daemon=True).start()
 
-    def forget(self, key: tuple[str, int], connection: Connection) -> None:
+    def forget(self, connection: Connection) -> None:
         """Makes later calls open a new connection. Calls in progress stay on the old one."""
         with self._lock:
-            if self._newest.get(key) is not connection:
+            if self._newest.get(connection.key) is not connection:
                 return  # another call did this
-            del self._newest[key]
+            del self._newest[connection.key]
         if connection.pipeline is not None:
             connection.pipeline.retire()
             connection.pipeline = None
@@ -270,8 +241,8 @@ class Connections:
     def renew(self) -> None:
         """Makes later calls open new connections."""
         with self._lock:
-            for key, connection in tuple(self._newest.items()):
-                self.forget(key, connection)
+            for connection in tuple(self._newest.values()):
+                self.forget(connection)
 
     def follow_files(self) -> None:
         """Reloads the TLS files from now on, until the client is closed or dropped."""
@@ -319,13 +290,12 @@ class Connections:
             connection.channel.close()
 
 
+@value
 class _Link:
     """Gives a pipeline its connection. See `_pipeline.Link`."""
 
-    def __init__(self, connections: Connections, endpoint: str, connection: Connection) -> None:
-        self._connections = connections
-        self._key = (endpoint, 0)
-        self._connection = connection
+    _connections: Connections
+    _connection: Connection
 
     def open_execute(
         self, batches: Iterator[pb.ExecuteRequest], timeout_s: float
@@ -350,11 +320,11 @@ class _Link:
 
     def shards_reported(self, message: bytes) -> None:
         if (router := self._connections.router) is not None:
-            router.reported(self._key[0], message)
+            router.reported(self._connection.key[0], message)
 
     def timed_out(self, started_at: float) -> None:
         if self._connection.is_dead(started_at):
-            self._connections.forget(self._key, self._connection)
+            self._connections.forget(self._connection)
 
 
 def _call_if_alive(method: weakref.WeakMethod[Callable[[], None]]) -> None:

@@ -112,8 +112,8 @@ class Item(Generic[AnswerT]):
     """
 
     __slots__ = (
-        "deadline", "error", "is_over", "is_write", "loop", "may_delay", "method", "request",
-        "result", "sequence", "size_bytes", "started_at", "stream", "wake",
+        "deadline", "error", "is_over", "is_write", "loop", "may_delay", "method", "pipeline",
+        "request", "result", "sequence", "size_bytes", "started_at", "stream", "wake",
     )  # fmt: skip
 
     def __init__(
@@ -131,6 +131,7 @@ class Item(Generic[AnswerT]):
         self.may_delay = call.may_delay
         """Whether the node may keep it for a later log entry."""
         self.sequence = 0
+        self.pipeline: Pipeline | None = None
         self.stream: _Stream | None = None
         """The stream on which it is in flight."""
         self.is_over = True
@@ -153,6 +154,11 @@ class Item(Generic[AnswerT]):
         if _is_unknown_call(self.result):
             return None
         raise error_from_failure(self.result.failure)
+
+    def cancel(self) -> None:
+        """Ends the call, because its caller has left."""
+        if self.pipeline is not None:
+            self.pipeline.cancel(self)
 
 
 AnyItem: TypeAlias = Item[Any]
@@ -225,7 +231,7 @@ class Pipeline:
                 except RuntimeError:  # no thread can start
                     _wake([item])
                     return
-            item.is_over = False
+            item.is_over, item.pipeline = False, self
             self._sequence = item.sequence = self._sequence + 1
             self._writes += is_write
             self._queued.append(item)
@@ -544,8 +550,13 @@ def _wake(items: list[AnyItem]) -> None:
             for item in its_items:
                 item.wake()
         else:
-            with suppress(RuntimeError):  # the loop was closed, so nobody waits
-                loop.call_soon_threadsafe(_wake_in_turns, loop, its_items)
+            call_in(loop, _wake_in_turns, loop, its_items)
+
+
+def call_in(loop: Loop, function: Callable[..., object], *arguments: object) -> None:
+    """Lets a loop call a function. For any thread."""
+    with suppress(RuntimeError):  # the loop was closed, so nobody waits
+        loop.call_soon_threadsafe(function, *arguments)
 
 
 def _wake_in_turns(loop: Loop, items: list[AnyItem]) -> None:

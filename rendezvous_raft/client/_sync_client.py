@@ -390,7 +390,7 @@ class Client:
                 `await_registration`.
             may_delay: For monitors that follow a change feed, and so close every write of their
                 service whether or not it is registered. The node releases its waits at once, but
-                may take up to 50 ms longer to store the closes and to answer.
+                may take up to 100 ms longer to store the closes and to answer.
         """
         await_s = optional_seconds("await_registration", await_registration)
         request = pb.CloseBranchesRequest()

@@ -33,6 +33,7 @@ from rendezvous_raft.types import identity_text
 if TYPE_CHECKING:
     from rendezvous_raft.client._async_client import AsyncClient
     from rendezvous_raft.client._sync_client import Client
+    from rendezvous_raft.client.transport import Sent
 
 REGISTRATION_S = 60.0
 """How long the client tries to register a branch."""
@@ -167,14 +168,14 @@ class Batches(Generic[BranchT]):
 class _Sending(Generic[BranchT]):
     """The call that registers some branches of one request: `Client._call` as a callback."""
 
-    __slots__ = ("_answer", "_attempt", "_branches", "_call", "_client", "_end")
+    __slots__ = ("_attempt", "_branches", "_call", "_client", "_end", "_sent")
 
     def __init__(
         self, branches: list[BranchT], end: Callable[..., None], *, is_urgent: bool
     ) -> None:
         self._branches, self._client, self._end = branches, branches[0].client, end
-        self._answer: Callable[[], Any] | None = None
-        """Returns the answer to the attempt in flight. None: there is no such attempt."""
+        self._sent: Sent[Any] | None = None
+        """The attempt in flight."""
         self._client._check_open()
         session, ids = branches[0].session, self._client._ids
         request: pb.RegisterBranchRequest | pb.RegisterBranchesRequest
@@ -206,15 +207,14 @@ class _Sending(Generic[BranchT]):
     def _advance(self) -> bool:
         """Returns whether the branches are registered. If not, `resume` will run again."""
         client, call, transport = self._client, self._call, self._client._transport
-        take_answer, self._answer = self._answer, None
+        sent, self._sent = self._sent, None
         try:
-            if take_answer is None:
-                if client._hooks is not None:
-                    call.report_start(self._attempt, client._hooks)
-                self._answer = transport.start(call, self._attempt, self.resume)
-                return False
-            if (answer := take_answer()) is None:
-                self._answer = transport.start_alone(call, self._attempt, self.resume)
+            if sent is None and client._hooks is not None:
+                call.report_start(self._attempt, client._hooks)
+            if sent is None or (answer := sent.answer()) is None:
+                self._sent = transport.start(
+                    call, self._attempt, self.resume, background.thread, is_alone=sent is not None
+                )
                 return False
         except RendezvousError as error:
             call.report_end(error)

@@ -25,7 +25,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -34,14 +34,13 @@ from rendezvous_raft.client import background
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._connections import (
     STREAM_S_MAX,
-    Connection,
     Connections,
     Metadata,
     not_sent,
 )
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
 from rendezvous_raft.client._messages import AnswerT, Method, ResultT
-from rendezvous_raft.client._pipeline import Item, Pipeline, StreamCall
+from rendezvous_raft.client._pipeline import Item, Loop, Pipeline, StreamCall, call_in
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -51,6 +50,7 @@ from rendezvous_raft.errors import (
     Unauthenticated,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
     from rendezvous_raft.tls.client_files import ClientTlsFiles, WatchedFiles
@@ -136,10 +136,10 @@ class Transport:
         self.closed = False
         self._shares_streams = pipeline
         if credentials is None or isinstance(credentials, grpc.ChannelCredentials):
-            self._open_channel = partial(_open_channel, credentials)
+            self._open_channel: Callable[[str], grpc.Channel] = partial(_open_channel, credentials)
         elif hasattr(credentials, "watch"):  # `isinstance` would need an import at every start
-            self._files = credentials.watch()
-            self._open_channel = partial(_open_with_files, self._files)
+            files = self._files = credentials.watch()
+            self._open_channel = lambda to: _open_channel(files.credentials if files else None, to)
         else:
             kind = type(credentials).__name__
             reason = f"must be ClientTlsFiles or grpc.ChannelCredentials, not {kind}"
@@ -192,49 +192,35 @@ class Transport:
         timeout_s = call.prepare(attempt, time.monotonic())
         is_long = call.blocking_s is not None
         try:
-            with self._here().connection(endpoint, is_long=is_long) as connection:
+            with (
+                self._explaining_close(),
+                self._here().connection(endpoint, is_long=is_long) as connection,
+            ):
                 yield connection.stub(method), timeout_s
         except grpc.RpcError as error:
             failed = cast("FailedCall", error)  # the error is the call, but its type hides that
             raise error_from_call(failed, method.kind, endpoint, timeout_s) from error
-        except ValueError:
-            self._raise_if_closed()
-            raise
 
     def start(
-        self, call: Call[AnswerT, ResultT], attempt: Attempt, wake: Callable[[], object]
-    ) -> Callable[[], AnswerT | None]:
-        """Does what `start_alone` does, if possible on the shared stream.
-
-        Only for the background thread. An answer of None means that the call must travel alone.
-        """
-        if (pipeline := self._pipeline_for(call.method, attempt.endpoint)) is None:
-            return self.start_alone(call, attempt, wake)
-        item = Item(call, attempt, wake, background.thread)
-        pipeline.submit(item)
-        pipeline.flush_soon(background.thread)
-        return item.answer
-
-    def start_alone(
-        self, call: Call[AnswerT, ResultT], attempt: Attempt, wake: Callable[[], object]
-    ) -> Callable[[], AnswerT]:
-        """Starts a unary call, after which the background thread runs `wake`.
-
-        Returns a function that `wake` must call. It returns the answer, or raises the error.
-        """
+        self,
+        call: Call[AnswerT, ResultT],
+        attempt: Attempt,
+        wake: Callable[[], object],
+        loop: Loop,
+        *,
+        is_alone: bool = False,
+    ) -> Sent[AnswerT]:
+        """Starts an attempt, if possible on the shared stream. At its end, `loop` runs `wake`."""
+        if not is_alone and (pipeline := self._pipeline_for(call.method, attempt.endpoint)):
+            item = Item(call, attempt, wake, loop)
+            pipeline.submit(item)
+            pipeline.flush_soon(loop)
+            return item
         with ExitStack() as stack:
             stub, timeout_s = stack.enter_context(self._alone(call, attempt))
-            sent = stub.future(call.request, timeout=timeout_s)
-            using = stack.pop_all()
-
-        def answer() -> AnswerT:
-            with using:
-                response = sent.result()
-            self._note_shards(call, attempt, sent)
-            return response
-
-        sent.add_done_callback(lambda _: background.thread.call_soon(wake))
-        return answer
+            future = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
+            future.add_done_callback(lambda _: call_in(loop, wake))
+            return _Unary(future, stack.pop_all(), partial(self._note_shards, call, attempt))
 
     @property
     def node_delay_s(self) -> float:
@@ -248,38 +234,30 @@ class Transport:
             if isinstance(found, bytes):
                 self.router.reported(attempt.endpoint, found)
 
-    def _open_stream(
-        self, connection: Connection, method: Method[AnswerT, ResultT], request: Message
-    ) -> StreamCall[AnswerT]:
-        try:
-            return connection.open_stream(method, request, self.metadata)
-        except ValueError:
-            self._raise_if_closed()
-            raise
-
     @contextmanager
     def _streaming(
-        self,
-        connection: Connection,
-        call: StreamCall[AnswerT],
-        method: Method[AnswerT, ResultT],
-        endpoint: str,
-    ) -> Generator[None]:
-        """Translates the errors of a stream. Ends an endless one when the TLS files change."""
+        self, endpoint: str, method: Method[AnswerT, ResultT], request: Message
+    ) -> Generator[StreamCall[AnswerT]]:
+        """Opens a stream, and translates its errors. Ends an endless one for new TLS files."""
         started_at, is_endless = time.monotonic(), method.name != "SaveSnapshot"
-        try:
-            with connection.while_current(call) if is_endless else nullcontext():
-                yield
-        except grpc.RpcError as failure:
-            error = error_from_stream(cast("FailedCall", failure), endpoint, STREAM_S_MAX)
-            self.excuse_refusal(error, started_at)
-            if is_endless and connection.is_outdated and not self.closed:
-                # The same error as at the maximum age: callers know it, and it blames no endpoint.
-                error = DeadlineExceeded(
-                    f"the stream from {endpoint} was ended because the client's TLS files have"
-                    " changed; open a new one"
-                )
-            raise error from failure
+        with self._here().connection(endpoint, is_long=True) as connection:
+            with self._explaining_close():
+                call = connection.open_stream(method, request, self.metadata)
+            try:
+                with connection.while_current(call) if is_endless else nullcontext():
+                    yield call
+            except grpc.RpcError as failure:
+                error = error_from_stream(cast("FailedCall", failure), endpoint, STREAM_S_MAX)
+                self.excuse_refusal(error, started_at)
+                if is_endless and connection.is_outdated and not self.closed:
+                    # As at the maximum age: callers know this error, and it blames no endpoint.
+                    error = DeadlineExceeded(
+                        f"the stream from {endpoint} was ended because the client's TLS files have"
+                        " changed; open a new one"
+                    )
+                raise error from failure
+            finally:
+                call.cancel()
 
     def excuse_refusal(self, error: RendezvousError, sent_at: float) -> None:
         """Makes an error retryable if it refuses a certificate that the client has replaced."""
@@ -293,10 +271,15 @@ class Transport:
         """Makes later calls open new connections. Calls in progress stay on the old ones."""
         self._here().renew()
 
-    def _raise_if_closed(self) -> None:
+    @contextmanager
+    def _explaining_close(self) -> Generator[None]:
         """Explains a `ValueError`: gRPC raises it if another thread has just closed the channel."""
-        if self.closed:
-            raise not_sent() from None
+        try:
+            yield
+        except ValueError:
+            if self.closed:
+                raise not_sent() from None
+            raise
 
     def _close(self) -> None:
         self.closed = True
@@ -315,24 +298,18 @@ class AsyncTransport(Transport):
         Raises:
             RendezvousError: The node refused the call, or did not answer.
         """
-        if pipeline := self._pipeline_for(call.method, attempt.endpoint):
-            loop = asyncio.get_running_loop()
+        loop, is_alone = asyncio.get_running_loop(), False
+        while True:
             ended: asyncio.Future[None] = loop.create_future()
-            item = Item(call, attempt, partial(_finish, ended), loop)
-            pipeline.submit(item)
-            pipeline.flush_soon(loop)
+            sent = self.start(call, attempt, partial(_finish, ended), loop, is_alone=is_alone)
             try:
                 await ended
             except BaseException:
-                pipeline.cancel(item)
+                sent.cancel()
                 raise
-            if (answer := item.answer()) is not None:
+            if (answer := sent.answer()) is not None:
                 return answer
-        with self._alone(call, attempt) as (stub, timeout_s):
-            sent = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
-            response = await _result_of(sent)
-        self._note_shards(call, attempt, sent)
-        return response
+            is_alone = True
 
     async def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message
@@ -342,15 +319,19 @@ class AsyncTransport(Transport):
         Raises:
             RendezvousError: The stream broke, or reached `STREAM_S_MAX`.
         """
-        with self._here().connection(endpoint, is_long=True) as connection:
-            call = self._open_stream(connection, method, request)
-            messages = _MessageStream(call)
-            try:
-                with self._streaming(connection, call, method, endpoint):
-                    async for message in messages:
-                        yield message
-            finally:
-                messages.cancel()
+        loop, room = asyncio.get_running_loop(), threading.Semaphore(READ_AHEAD)
+        arrived: asyncio.Queue[AnswerT | grpc.RpcError | None]
+        arrived = asyncio.Queue(READ_AHEAD + 2)  # one more message, and the end
+        with ExitStack() as stack:
+            stack.callback(room.release)  # ends the thread, after the call was cancelled
+            call = stack.enter_context(self._streaming(endpoint, method, request))
+            read = partial(_read, call, loop, arrived.put_nowait, room)
+            threading.Thread(target=read, name="rendezvous-stream", daemon=True).start()
+            while (message := await arrived.get()) is not None:
+                room.release()
+                if isinstance(message, grpc.RpcError):
+                    raise message
+                yield message
 
     async def pause(self, seconds: float) -> None:
         """Waits before the next attempt of a call."""
@@ -386,7 +367,7 @@ class SyncTransport(Transport):
                 if not ended.acquire(timeout=item.deadline - item.started_at):
                     pipeline.expire([item])
             except BaseException:
-                pipeline.cancel(item)
+                item.cancel()
                 raise
             if (answer := item.answer()) is not None:
                 return answer
@@ -408,13 +389,8 @@ class SyncTransport(Transport):
         Raises:
             RendezvousError: The stream broke, or reached `STREAM_S_MAX`.
         """
-        with self._here().connection(endpoint, is_long=True) as connection:
-            messages = self._open_stream(connection, method, request)
-            try:
-                with self._streaming(connection, messages, method, endpoint):
-                    yield from messages
-            finally:
-                messages.cancel()
+        with self._streaming(endpoint, method, request) as messages:
+            yield from messages
 
     def pause(self, seconds: float) -> None:
         """Waits before the next attempt of a call. Closing the client ends the wait."""
@@ -433,26 +409,30 @@ class SyncTransport(Transport):
         self._close()
 
 
-async def _result_of(call: grpc.Future[AnswerT]) -> AnswerT:
-    """Waits for the answer of a unary call. Cancels the call if the task is cancelled.
+@value
+class _Unary(Generic[AnswerT]):
+    """An attempt that travels alone. It has the methods of an `Item` of the shared stream."""
 
-    Raises:
-        grpc.RpcError: The call failed.
-    """
-    loop = asyncio.get_running_loop()
-    done = loop.create_future()
+    future: grpc.Future[AnswerT]
+    using: ExitStack
+    """Holds the connection, and translates the error."""
+    answered: Callable[[object], None]
 
-    def wake(_: object) -> None:
-        with suppress(RuntimeError):  # the loop was closed, so nobody waits
-            loop.call_soon_threadsafe(_finish, done)
+    def answer(self) -> AnswerT:
+        """Returns the answer, or raises the error."""
+        with self.using:
+            response = self.future.result()
+        self.answered(self.future)
+        return response
 
-    call.add_done_callback(wake)
-    try:
-        await done
-    finally:
-        if not done.done() or done.cancelled():
-            call.cancel()
-    return call.result()
+    def cancel(self) -> None:
+        """Ends the call, which then says nothing about its connection."""
+        with suppress(asyncio.CancelledError), self.using:
+            self.future.cancel()
+            raise asyncio.CancelledError
+
+
+Sent: TypeAlias = Item[AnswerT] | _Unary[AnswerT]
 
 
 def _finish(done: asyncio.Future[None]) -> None:
@@ -461,56 +441,24 @@ def _finish(done: asyncio.Future[None]) -> None:
         done.set_result(None)
 
 
-class _MessageStream(Generic[AnswerT]):
-    """The messages of a response stream, for one event loop. A thread waits for them."""
-
-    def __init__(self, call: StreamCall[AnswerT]) -> None:
-        self._call = call
-        self._loop = asyncio.get_running_loop()
-        self._arrived: asyncio.Queue[AnswerT | grpc.RpcError | None]
-        self._arrived = asyncio.Queue(READ_AHEAD + 2)  # one more message, and the end
-        self._room = threading.Semaphore(READ_AHEAD)
-        threading.Thread(target=self._read, name="rendezvous-stream", daemon=True).start()
-
-    def __aiter__(self) -> _MessageStream[AnswerT]:
-        return self
-
-    async def __anext__(self) -> AnswerT:
-        """Waits for the next message. Raises `grpc.RpcError` if the stream broke."""
-        message = await self._arrived.get()
-        self._room.release()
-        if message is None:
-            raise StopAsyncIteration
-        if isinstance(message, grpc.RpcError):
-            raise message
-        return message
-
-    def cancel(self) -> None:
-        """Ends the stream and its thread."""
-        self._call.cancel()
-        self._room.release()
-
-    def _read(self) -> None:
-        try:
-            self._read_all()
-        finally:
-            self.cancel()
-
-    def _read_all(self) -> None:
-        end: grpc.RpcError | None = None
-        with suppress(RuntimeError):  # the loop was closed, so nobody reads
-            try:
-                for message in self._call:
-                    self._hand_over(message)
-                    while not self._room.acquire(timeout=LOOP_CHECK_S):
-                        if self._loop.is_closed():
-                            return
-            except grpc.RpcError as error:
-                end = error
-            self._hand_over(end)
-
-    def _hand_over(self, message: AnswerT | grpc.RpcError | None) -> None:
-        self._loop.call_soon_threadsafe(self._arrived.put_nowait, message)
+def _read(
+    call: StreamCall[AnswerT],
+    loop: asyncio.AbstractEventLoop,
+    deliver: Callable[[AnswerT | grpc.RpcError | None], None],
+    room: threading.Semaphore,
+) -> None:
+    """Hands the messages of a stream to an event loop, and then its error or None."""
+    try:
+        for message in call:
+            call_in(loop, deliver, message)
+            while not (loop.is_closed() or room.acquire(timeout=LOOP_CHECK_S)):
+                pass
+            if loop.is_closed():  # so nobody reads
+                call.cancel()
+    except grpc.RpcError as error:
+        call_in(loop, deliver, error)
+    else:
+        call_in(loop, deliver, None)
 
 
 def _open_channel(credentials: grpc.ChannelCredentials | None, endpoint: str) -> grpc.Channel:
@@ -519,10 +467,6 @@ def _open_channel(credentials: grpc.ChannelCredentials | None, endpoint: str) ->
     if credentials is None:
         return grpc.insecure_channel(endpoint, CHANNEL_OPTIONS)
     return grpc.secure_channel(endpoint, credentials, CHANNEL_OPTIONS)
-
-
-def _open_with_files(files: WatchedFiles | None, endpoint: str) -> grpc.Channel:
-    return _open_channel(None if files is None else files.credentials, endpoint)
 
 
 def has_green_threads() -> bool:

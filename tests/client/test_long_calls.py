@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 from fake_node import FakeNode, Hang
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient
-from rendezvous_raft.client._connections import LONG_CALLS_PER_CONNECTION, Connections, LongCalls
+from rendezvous_raft.client._connections import LONG_CALLS_PER_CONNECTION, Connections
 
 
 def test_long_calls_fill_one_connection_after_another() -> None:
-    calls = LongCalls()
-    taken = [calls.enter("a:1") for _ in range(2 * LONG_CALLS_PER_CONNECTION + 1)]
-    assert taken[0] == 1
-    assert [taken.count(n) for n in (1, 2, 3)] == [
-        LONG_CALLS_PER_CONNECTION,
-        LONG_CALLS_PER_CONNECTION,
-        1,
-    ]
-    assert calls.enter("b:1") == 1
-    calls.leave("a:1", 1)
-    assert calls.enter("a:1") == 1
+    connections = Connections(lambda endpoint: endpoint)
+
+    def enter(stack, endpoint="a:1"):
+        return stack.enter_context(connections.connection(endpoint, is_long=True)).key[1]
+
+    with ExitStack() as first, ExitStack() as others:
+        taken = [enter(first), *(enter(others) for _ in range(2 * LONG_CALLS_PER_CONNECTION))]
+        assert taken == [1] * LONG_CALLS_PER_CONNECTION + [2] * LONG_CALLS_PER_CONNECTION + [3]
+        assert enter(others, "b:1") == 1
+        first.close()
+        assert enter(others) == 1
 
 
 def test_a_failed_call_makes_room_on_its_connection() -> None:
@@ -57,8 +57,9 @@ async def test_more_waits_than_a_connection_allows_are_all_served(pipeline) -> N
 
 
 def test_a_stream_that_the_garbage_collector_ends_does_not_wait_for_its_own_thread() -> None:
-    calls = LongCalls()
-    calls.enter("a:1")
-    with calls._lock:  # as when the collector runs within `enter`
-        calls.leave("a:1", 1)
-    assert calls.enter("a:1") == 1
+    connections = Connections(lambda endpoint: endpoint)
+    with ExitStack() as stream:
+        connection = stream.enter_context(connections.connection("a:1", is_long=True))
+        with connections._lock:  # as when the collector runs while a call begins
+            stream.close()
+    assert connection.uses == 1
