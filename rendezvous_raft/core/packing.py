@@ -7,8 +7,8 @@ one tuple:
 
 `numbers` has every time, revision and sequence number. The times of branches count from that of the
 request, and take 4 bytes each. The branch ids are the strings that the index of branches holds
-anyway. Few requests have `rarities`: parents, dependants, locators of their own, callers that closed
-a branch, or doubts. The others end without that element.
+anyway. Few requests have `rarities`: parents, dependants, locators of their own, callers that
+closed a branch, or doubts. The others end without that element.
 
 The form exists only in memory. Snapshots and digests have the unpacked content, so replicas need
 not agree on which requests are packed. A packed request never changes. Readers get an unpacked

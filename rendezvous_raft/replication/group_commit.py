@@ -10,7 +10,8 @@ small entries cost more than a few large ones. Between regions, each entry is in
 round trip. Up to `entries_in_flight_max` entries may therefore follow each other, at a slower pace.
 
 Proposals that nobody waits for leave with the next batch of others, or `entry_delay_ms_max` after
-the previous one. So the first one after a quiet time leaves at once. `hurry` suspends the delay.
+the previous one. So the first one after a quiet time leaves at once. After a batch with several
+commands, the delay is `entry_delay_busy_factor` times as long. `hurry` suspends the delay.
 
 How a batch ends. This node applies the entry, and recognises it by its origin and sequence number.
 Or the deadlines of all its proposals pass.
@@ -172,7 +173,8 @@ class GroupCommit:
     def delay_s(self) -> float:
         """The time between two batches that nobody waits for, at present."""
         is_hurried = self._clock.monotonic_s() < self._hurried_until_s
-        return 0.0 if is_hurried else self._limits.entry_delay_ms_max / 1000
+        factor = self._limits.entry_delay_busy_factor if self._last_size > 1 else 1
+        return 0.0 if is_hurried else factor * self._limits.entry_delay_ms_max / 1000
 
     def hurry(self) -> None:
         """Delays no proposal for `HURRY_S`."""

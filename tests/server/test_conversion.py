@@ -81,6 +81,25 @@ async def test_a_branch_arrives_with_its_regions_as_a_set(front: FrontEnd) -> No
     assert not response.already_existed
 
 
+async def test_branches_with_the_same_many_regions_keep_their_own_fields(front: FrontEnd) -> None:
+    regions = [f"region-{number:02}" for number in range(20)]
+    sent = [
+        pb.BranchSpec(branch_id="b1", service="post", regions=regions, locator=b"one"),
+        pb.BranchSpec(branch_id="b2", service="post", regions=regions, parent_branch_id="b1"),
+        pb.BranchSpec(branch_id="b3", service="post", regions=regions[::-1][1:], tag="t"),
+        pb.BranchSpec(branch_id="b4", service="mail", regions=regions, monitored=False),
+    ]
+    await front.stub.RegisterBranches(pb.RegisterBranchesRequest(request_id="r", branches=sent))
+    (registration,) = front.node.arguments("register_branches")
+    names = (BranchKind.REGIONAL, tuple(regions))
+    assert registration.branches == (
+        NewBranch("b1", "post", "", *names, locator=b"one"),
+        NewBranch("b2", "post", "", *names, parent_branch_id="b1"),
+        NewBranch("b3", "post", "t", BranchKind.REGIONAL, tuple(regions[:-1])),
+        NewBranch("b4", "mail", "", *names, monitored=False),
+    )
+
+
 async def test_a_branch_without_regions_is_global_and_monitored(front: FrontEnd) -> None:
     # semantics: W2, W2.7
     request = pb.RegisterBranchRequest(branch=pb.BranchSpec(service="post", branch_id="b"))

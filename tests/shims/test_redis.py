@@ -16,12 +16,13 @@ from original import LAYOUTS, close_as_original
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from redis.utils import HIREDIS_AVAILABLE
 
 from rendezvous_raft import Client
 from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.monitor.probes.redis import RedisProbe
 from rendezvous_raft.monitor.settings import RedisProbeConfig
-from rendezvous_raft.protocol.markers import MARKER_TTL_S, Layout, marker_key
+from rendezvous_raft.protocol.markers import MARKER_TTL_S, Layout, marker_key, stream_key
 from rendezvous_raft.shims.branch_list import UNKNOWN
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
 from rendezvous_raft.testing import TestServer
@@ -76,6 +77,49 @@ async def test_an_asyncio_shim_does_the_same(
         branch_id = await posts.write("shim:4", "data")
         assert await store.get(marker_key(branch_id))
         assert rendezvous_server.open_branches("posts", "eu") == [branch_id]
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("is_text", [False, True])
+async def test_usual_replies_are_taken_in_one_step_and_others_by_the_driver(
+    redis_server, rendezvous_server, monkeypatch, protocol, is_text
+):
+    client, service = rendezvous_server.async_client("eu"), f"replies-{protocol}-{is_text}"
+    options = {"protocol": protocol, "decode_responses": is_text, "max_connections": 1}
+    async with redis.asyncio.Redis.from_url(redis_server.url, **options) as store, client.request():
+        posts, reads = AsyncRedisShim(client, store, service, regions=["eu"]), []
+        await store.ping()
+        read = redis.asyncio.Connection.read_response
+        monkeypatch.setattr(
+            redis.asyncio.Connection,
+            "read_response",
+            lambda *arguments, **options: reads.append(1) or read(*arguments, **options),
+        )
+        await posts.write("replies", "small")
+        assert len(reads) == (5 if HIREDIS_AVAILABLE else 1)
+        await posts.write("replies", "x" * 5_000_000)  # the first reply comes before the others
+        assert await store.strlen("replies") == 5_000_000
+        await store.set(stream_key(service), "no stream")
+        with pytest.raises(redis.ResponseError, match=r"Command # 3 \(XADD .* WRONGTYPE"):
+            await posts.write("replies", "last")
+        assert await store.strlen("replies") == len("last")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_the_feed_reads_any_entries(redis_server, protocol):
+    service, expected = Service(f"feed-{protocol}"), [f"b{number}" for number in range(1_200)]
+    async with redis.asyncio.Redis.from_url(redis_server.url) as store:
+        entries = store.pipeline()
+        for name in expected:
+            more = {"note": "x\r\n" * 100_000} if name == "b700" else {}
+            entries.xadd(stream_key(service), {**more, "branch": name})
+        await entries.execute()
+    probe, found = RedisProbe([f"{redis_server.url}?protocol={protocol}"]), []
+    async with aclosing(probe.follow(probe.endpoints[0], service)) as feed:
+        while len(found) < len(expected):
+            found += await anext(feed)
+    await probe.close()
+    assert found == expected
 
 
 def test_a_write_that_redis_rejects_leaves_no_open_branch(

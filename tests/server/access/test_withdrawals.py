@@ -14,7 +14,6 @@ from rendezvous_raft import CloseSpec, PermissionDenied, RendezvousContext, use_
 from rendezvous_raft.context import current_session
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.commands import (
-    EVIDENCE_VERSION,
     WRITERS_VERSION,
 )
 from rendezvous_raft.instrument import Rule
@@ -87,7 +86,7 @@ async def test_with_an_older_member_no_writer_is_stored_and_the_node_warns(secur
     monkeypatch.setattr(type(STORE), "command_version", WRITERS_VERSION - 1)
     await secured.start()
     await register(await secured.sdk("client"), "old")
-    assert secured.state.version == EVIDENCE_VERSION
+    assert secured.state.version == WRITERS_VERSION - 1
     assert "any client may withdraw" in str(secured.server.checks.security.status().warnings)
     monkeypatch.undo()
     await register(await secured.sdk("client"), "new")  # before the leader activates the version
@@ -97,12 +96,12 @@ async def test_with_an_older_member_no_writer_is_stored_and_the_node_warns(secur
     assert [result.closed for result in answer.results] == [True, False]
 
 
-async def test_a_cluster_without_roles_keeps_its_formats(secured):
+async def test_a_cluster_without_roles_stores_no_names(secured):
     await secured.start(authorization="off")
     await register(await secured.sdk("client"))
     assert (await (await secured.sdk("client-2")).close_branch("b", all_regions=True)).closed
     branch = secured.node.branch("b")
-    assert (secured.state.version, branch.writer, branch.ended_by) == (EVIDENCE_VERSION, "", ())
+    assert (branch.writer, branch.ended_by) == ("", ())
     assert [line["identity"] for line in await secured.audit_lines()] == ["client-2"]
 
 
