@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import lru_cache
 
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
@@ -15,9 +15,6 @@ _TO_DIGITS = _CROCKFORD.encode() * 8
 """Turns a byte into the digit of its five lowest bits."""
 _ULID_LEN = 26
 _TIME_LEN = 10
-_RANDOM_LEN = _ULID_LEN - _TIME_LEN
-_SPARES = [slice(at, at + _RANDOM_LEN) for at in range(0, 8 * _RANDOM_LEN, _RANDOM_LEN)]
-"""Where the random parts of several ids are in one string."""
 _FOREIGN = re.compile(ID_ALPHABET.replace("[", "[^", 1))
 
 
@@ -49,8 +46,6 @@ class IdFactory:
         self._now_ms = now_ms
         self._chance = chance
         self._time: tuple[int, str] = (0, _time_text(0))
-        self._spares: tuple[int, int, Iterator[str]] = (0, 0, iter(()))
-        """Random parts for one millisecond of one process, so that no copy of it repeats them."""
 
     def request_id(self) -> str:
         """Returns a new request id."""
@@ -66,15 +61,7 @@ class IdFactory:
         if now_ms > last_ms:
             text = _time_text(now_ms)
             self._time = (now_ms, text)
-            return text + self._chance(_RANDOM_LEN).translate(_TO_DIGITS).decode()
-        # A busy process asks the kernel less often, because each time other threads take over.
-        spare_ms, pid, spares = self._spares
-        if spare_ms == now_ms and pid == os.getpid() and (spare := next(spares, "")):
-            return text + spare
-        digits = self._chance(_SPARES[-1].stop).translate(_TO_DIGITS).decode()
-        first, *others = map(digits.__getitem__, _SPARES)
-        self._spares = now_ms, os.getpid(), iter(others)
-        return text + first
+        return text + self._chance(_ULID_LEN - _TIME_LEN).translate(_TO_DIGITS).decode()
 
 
 def _time_text(time_ms: int) -> str:

@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import copy
-import os
 import re
 
 from hypothesis import given
@@ -28,15 +26,6 @@ def test_ids_differ_within_a_millisecond() -> None:
     # semantics: G2.4
     ids = IdFactory(now_ms=lambda: 7)
     assert len({ids.request_id() for _ in range(1_000)}) == 1_000
-
-
-def test_a_forked_process_repeats_no_id_of_the_same_millisecond(monkeypatch) -> None:
-    ids = IdFactory(now_ms=lambda: 7)
-    ids.request_id(), ids.request_id()
-    child = copy.deepcopy(ids)
-    in_parent = {ids.request_id() for _ in range(5)}
-    monkeypatch.setattr(os, "getpid", lambda: 0)
-    assert in_parent.isdisjoint(child.request_id() for _ in range(5))
 
 
 def test_time_in_ids_never_goes_back() -> None:
