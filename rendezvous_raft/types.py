@@ -124,7 +124,6 @@ class Role(enum.Enum):
 
 
 @lru_cache(maxsize=16)
-@lru_cache(maxsize=64)
 def identity_text(identity: int) -> str:
     """Returns a cluster identity as people see it: 16 hex digits, or an empty string for 0."""
     return f"{identity:016x}" if identity else ""

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from chaos.semantics.model import NOWHERE, Branch, Scope
+from chaos.semantics.parts import parts
 from chaos.semantics.reference import core_branch, core_scope, model_branch, model_scope
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.core import events as e
@@ -275,6 +276,8 @@ def line_of(command: c.Command) -> str:
             branches = " + ".join(write_branch(model_branch(new)) for new in command.branches)
             request = f"request={command.request_id}"
             return join_words("open", branches, request, _at(command.at_ms))
+        case c.RegisterMany():
+            return "\n".join(map(line_of, filter(None, parts(command))))
         case c.RegisterNumbered():
             branches = " + ".join(write_branch(model_branch(new)) for new in command.branches)
             request = f"request={command.request_id}"
@@ -421,6 +424,8 @@ def told_event(event: e.Event) -> str:
         case e.BranchOpened():
             places = _told_places(event.regions, is_global=event.is_global)
             return f"{event.branch_id} opened {places}"
+        case e.RequestsOpened():
+            return f"{', '.join(one.branch_id for one in event.branches)} opened in new requests"
         case e.BranchClosed():
             places = _told_places(event.regions, is_global=event.is_global)
             return f"{event.branch_id} closed {places}"

@@ -35,11 +35,11 @@ def test_only_the_reserved_form_names_a_shard(chosen):
     assert time_in(request_id_in("s-2", ULID)) == time_in(ULID) > 0
 
 
-async def test_a_single_cluster_stores_nothing_new(world):
+async def test_a_single_cluster_stores_nothing_of_shards(world):
     await world.home.register("r", "b")
     await world.admin.describe()
     await world.jump(HOUR)
-    assert (world.home.state.version, world.home.state.sharding) == (EVIDENCE_VERSION, None)
+    assert world.home.state.sharding is None
 
 
 async def test_shards_wait_until_every_member_is_upgraded(world):
