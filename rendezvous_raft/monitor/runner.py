@@ -12,6 +12,7 @@ import gc
 import socket
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from importlib import import_module
 from typing import Any
 
 import structlog
@@ -43,6 +44,7 @@ NAMES_MAX = 1_000
 Connect = Callable[[MonitorConfig, str], SdkClient]
 """Creates a client for a region. Tests replace it."""
 
+STREAM_POLL_S = 2.0
 OBJECTS_BETWEEN_COLLECTIONS = 10_000
 """With Python's default of 700, most batches of branches would start a garbage collection."""
 
@@ -67,6 +69,8 @@ def run_monitor(config: MonitorConfig) -> int:
     configure_logs(level=config.log_level, style=config.log_format)
     if config.overriding_variables:
         _log.warning("environment_overrides_file", variables=config.overriding_variables)
+    # gRPC polls every stream ten times a second for signals, but here the event loop handles them.
+    vars(import_module("grpc._common"))["MAXIMUM_WAIT_TIMEOUT"] = STREAM_POLL_S
     status = 0
     try:
         with asyncio.Runner(loop_factory=MonitorLoop) as runner:

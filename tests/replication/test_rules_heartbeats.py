@@ -30,13 +30,15 @@ def sent_in(bench, steps, *, propose_every=0):
         bench.advance(STEP_S)
         for letter in bench.on_the_way("append", receiver="b"):
             counts["entries" if letter.message["entries"] else "heartbeats"] += 1
+        if not propose_every:
+            counts["without reply"] += len(bench.on_the_way("commit", receiver="b"))
         counts["pre-votes"] += len(bench.on_the_way("pre_vote", sender="b"))
         bench.settle()
     return +counts
 
 
 def test_an_idle_leader_sends_half_of_the_heartbeats_and_stays(bench):
-    assert sent_in(bench, 1_000) == {"heartbeats": 100}
+    assert sent_in(bench, 1_000) == {"heartbeats": 50, "without reply": 50}
     assert (bench.leaders(), bench["c"].raft.term) == (["a"], 1)
 
 
@@ -70,6 +72,7 @@ def test_rounds_go_on_while_one_follower_gets_no_entries(bench):
 def test_an_idle_follower_may_miss_a_heartbeat(bench):
     for _ in range(50):
         while not bench.take("append"):
+            bench.settle()
             bench.advance(STEP_S)
         assert sent_in(bench, 10) == {"heartbeats": 1}
     assert (bench.leaders(), bench["c"].raft.term) == (["a"], 1)

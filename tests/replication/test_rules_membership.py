@@ -238,8 +238,7 @@ def test_a_new_leader_rolls_back_an_uncommitted_membership_change(bench: RaftBen
     leader.propose_membership(before.without("c"))
     assert leader.membership.voters() == ("a", "b")
     bench.live(2)
-    assert not bench["a"].raft.is_leader
-    bench.elect("b")
+    assert bench.leaders() in (["b"], ["c"])
     bench.heal()
     bench.live(1)
     assert agreed(bench) == before

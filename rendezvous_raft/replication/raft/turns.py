@@ -23,6 +23,8 @@ from rendezvous_raft.replication.raft.rules.raft import Raft
 COMMIT_DELAY_S = 0.002
 """While entries follow each other, the next one carries the commit index. If none leaves within
 this time, the leader sends the commit index alone."""
+RESTING_TURN_S = 0.5
+"""In an idle cluster, the timer takes a whole turn only so long after the last one."""
 DISK_CHECK_S = 1.0
 """How often a node with a full disk checks whether there is room again."""
 
@@ -148,7 +150,12 @@ class Turns:
 
     def _timer_rang(self) -> None:
         self._timer = None
-        self.take()
+        is_recent = self._clock.monotonic_s() - self.last_s < RESTING_TURN_S
+        if self._stopped or self._turn_ended or not (is_recent and self._raft.is_resting):
+            self.take()
+            return
+        with halt_on_error(self._raft.host.halt):
+            self._schedule(self._raft.tick())  # whatever that changes, it asks for a turn
 
     def _check_full_disk(self) -> None:
         if self._store.read_only is not None and self.last_s >= self._disk_check_due_s:

@@ -1,4 +1,4 @@
-"""Measures the lag of the event loop four times a second, and checks the engine.
+"""Measures the lag of the event loop twice a second, and checks the engine.
 
 A check logs what has changed since the last one: a halted engine, a full disk, a new leader,
 requests that expired while they were open. A node that is ready checks once a second.
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.node.ports import Clock, ClusterStatus
     from rendezvous_raft.observability.metrics import ServerMetrics
 
-INTERVAL_S = 0.25
-TICKS_PER_CHECK = 4
+INTERVAL_S = 0.5
+TICKS_PER_CHECK = 2
 
 
 class HealthTimer:

@@ -178,6 +178,8 @@ class Raft:
     """The fields that `preferred_leader.py` adds to each acknowledgement."""
     chosen_term = 0
     """The last term for which an operator named this node as the leader."""
+    _rests = False
+    """Whether this member, as the leader, found nothing to do at its last heartbeat."""
     _ticked_deadline_s = float("inf")
     """The election deadline that the last `tick` knew. The next one comes no later."""
 
@@ -242,8 +244,8 @@ class Raft:
         its log can become complete."""
         self.join_requests: dict[NodeName, JoinRequest] = {}
         """Requests to this leader that are not granted yet, by member."""
-        self._round = self._index_of_round = 0
-        """The last round, and the end of the log when it began."""
+        self._round = self._index_of_beat = 0
+        """The last round, and the end of the log at the last heartbeat that was due."""
         self._heartbeat_due_s = self._offer_due_s = 0.0
         self._reads: list[PendingRead] = []
         self._durable_index = 0
@@ -299,6 +301,11 @@ class Raft:
         """Whether this leader has committed an entry of its own term (6.4)."""
         return self.commit_index >= self._state.noop_index
 
+    @property
+    def is_resting(self) -> bool:
+        """Whether only heartbeats are expected, so that `tick` is enough when a timer rings."""
+        return self._rests if self.is_leader else self.leader is not None
+
     def _is_majority(self, names: Iterable[NodeName]) -> bool:
         """Returns whether this node and the voters among `names` are a majority."""
         return 1 + sum(name in self.voters for name in names) >= self.quorum
@@ -317,7 +324,7 @@ class Raft:
             if disk_hangs or not self._hears_quorum(now_s):
                 self._become_follower(self.term, None)
             elif now_s >= self._heartbeat_due_s:
-                self._start_round()
+                self._beat(now_s)
                 if not self.log.takes_entries and self.successor is None:
                     self._offer_leadership(now_s)
         if not self.is_leader and now_s >= self.election_deadline_s:
@@ -387,13 +394,13 @@ class Raft:
             return
         if has_news or self.election_deadline_s < self._ticked_deadline_s:
             self.host.wake()
-        elif kind == "append":
+        elif kind != "append_reply":
             self._disk_hangs(self.clock())  # notes that the disk has nothing to store
 
     def _has_news(self, sender: NodeName, message: Message) -> bool:
         """Returns whether a message needs a turn. The heartbeats of an idle cluster do not."""
-        if message["type"] == "append":
-            is_idle = not message["entries"] and message["commit"] <= self.commit_index
+        if message["type"] in ("append", "commit"):
+            is_idle = not message.get("entries") and message["commit"] <= self.commit_index
             return not is_idle or bool(self.candidacy.get("preference"))  # turns renew that
         if message["type"] == "append_reply" and self.is_leader and self.successor is None:
             return not message["ok"] or message["match"] > self.progress[sender].match_index
@@ -816,11 +823,12 @@ class Raft:
         A follower answers its clients, and wakes their waits, after it has applied an entry.
         """
         for peer in self.peers:
-            progress = self.progress[peer]
-            if progress.commit_sent < self.commit_index:
-                progress.commit_sent = self.commit_index
-                message = {"type": "commit", "term": self.term, "commit": self.commit_index}
-                self.links.send(peer, message)
+            if self.progress[peer].commit_sent < self.commit_index:
+                self._send_commit(peer)
+
+    def _send_commit(self, peer: NodeName) -> None:
+        self.progress[peer].commit_sent = self.commit_index
+        self.links.send(peer, {"type": "commit", "term": self.term, "commit": self.commit_index})
 
     def advance_commit(self) -> bool:
         """Commits what a majority has on disk, if that includes an entry of this term.
@@ -839,27 +847,39 @@ class Raft:
         self.lag.catching_up = False
         return True
 
+    def _beat(self, now_s: float) -> None:
+        """Sends the heartbeat that is due.
+
+        While every follower has the whole log and answers, the pauses are longer, and some
+        heartbeats are a `commit`, which gets no reply. The quorum check still gets three chances.
+        """
+        last_index, pause_s = self.log.last_index(), self.timers.idle_heartbeat_s
+        is_idle, self._index_of_beat = self._index_of_beat == last_index, last_index
+        silent_s, needs_replies = 0.0, 6 * pause_s > self.timers.election_max_s
+        for progress in self.progress.values():
+            is_idle &= progress.match_index == last_index
+            needs_replies |= bool(progress.preference)  # `preferred_leader.py` judges by them
+            silent_s = max(silent_s, now_s - progress.heard_s)
+        is_idle &= silent_s < 3 * pause_s
+        self._rests = is_idle and not needs_replies
+        if self._rests and silent_s < 1.5 * pause_s:
+            for peer in self.peers:
+                self._send_commit(peer)
+        else:
+            self._start_round()
+        if is_idle:
+            self._heartbeat_due_s = now_s + pause_s
+
     def _start_round(self) -> None:
         """Sends a numbered heartbeat, with entries if there are any, to every peer."""
         self._round += 1
-        self._heartbeat_due_s = self.clock() + self._heartbeat_pause_s()
+        self._heartbeat_due_s = self.clock() + self.timers.heartbeat_s
         for peer in self.peers:
             sent = self._replicate(peer)
             # Snapshot chunks carry no round.
             if not sent or self.progress[peer].mode is Mode.SNAPSHOT:
                 self._send_heartbeat(peer)
         self._confirm_reads()
-
-    def _heartbeat_pause_s(self) -> float:
-        """Returns the time to the next round. It is longer while every follower has everything."""
-        timers, last_index = self.timers, self.log.last_index()
-        was_quiet, self._index_of_round = self._index_of_round == last_index, last_index
-        since_s = self.clock() - 2 * timers.idle_heartbeat_s
-        is_idle = was_quiet and all(
-            one.match_index == last_index and one.heard_s >= since_s
-            for one in self.progress.values()
-        )
-        return timers.idle_heartbeat_s if is_idle else timers.heartbeat_s
 
     def _send_heartbeat(self, peer: NodeName) -> None:
         """Sends an empty append. It checks the end of the follower's log if that is known."""
