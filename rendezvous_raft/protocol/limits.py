@@ -140,7 +140,7 @@ class NodeLimits:
     """Longest delay between two Raft entries, which lets commands gather. 0 turns it off."""
     entry_delay_ms_max: int = 50
     """Time between two Raft entries while no caller waits for their commands. 0 turns it off."""
-    entry_delay_busy_factor: int = 2
+    entry_delay_factor_max: int = 2
     """Multiplies that time after an entry with several commands. The default is 1 for a node whose
     settings name `entry_delay_ms_max`."""
     entries_in_flight_max: int = 64
@@ -191,7 +191,7 @@ LIMIT_RANGES: dict[str, tuple[int, int]] = {
     "entry_commands_max": (1, 10_000),
     "entry_pace_ms_max": (0, 1_000),
     "entry_delay_ms_max": (0, 100),
-    "entry_delay_busy_factor": (1, 2),
+    "entry_delay_factor_max": (1, 2),
     "entry_bytes_max": (1_024, COMMAND_BYTES_MAX),
     "entries_in_flight_max": (1, 1_024),
     "entries_unpaced_max": (1, 64),

@@ -11,7 +11,7 @@ round trip. Up to `entries_in_flight_max` entries may therefore follow each othe
 
 Proposals that nobody waits for leave with the next batch of others, or `entry_delay_ms_max` after
 the previous one. So the first one after a quiet time leaves at once. After a batch with several
-commands, the delay is `entry_delay_busy_factor` times as long. `hurry` suspends the delay.
+commands, the delay is `entry_delay_factor_max` times as long. `hurry` suspends the delay.
 
 How a batch ends. This node applies the entry, and recognises it by its origin and sequence number.
 Or the deadlines of all its proposals pass.
@@ -173,7 +173,7 @@ class GroupCommit:
     def delay_s(self) -> float:
         """The time between two batches that nobody waits for, at present."""
         is_hurried = self._clock.monotonic_s() < self._hurried_until_s
-        factor = self._limits.entry_delay_busy_factor if self._last_size > 1 else 1
+        factor = self._limits.entry_delay_factor_max if self._last_size > 1 else 1
         return 0.0 if is_hurried else factor * self._limits.entry_delay_ms_max / 1000
 
     def hurry(self) -> None:

@@ -361,7 +361,7 @@ class NodeConfig(Settings):
     def node_limits(self) -> NodeLimits:
         """Returns the limits of this node: the defaults with the configured changes."""
         has_own_delay = "entry_delay_ms_max" in self.limits
-        defaults = NodeLimits(entry_delay_busy_factor=1) if has_own_delay else NodeLimits()
+        defaults = NodeLimits(entry_delay_factor_max=1) if has_own_delay else NodeLimits()
         limits = dataclasses.replace(defaults, **self.limits)
         timeout_ms = min(limits.call_timeout_ms_max, CALL_TIMEOUT_CEILING_MS)
         return dataclasses.replace(limits, call_timeout_ms_max=timeout_ms)

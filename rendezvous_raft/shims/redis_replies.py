@@ -17,7 +17,7 @@ _AFTER_MULTI = re.compile(rb"(?:\+QUEUED\r\n){3}\*3\r\n\+OK\r\n\+OK\r\n\$\d+\r\n
 
 def expect_usual_replies(transaction: Pipeline) -> None:
     """Prepares a pipeline for one execution with three commands, and without `WATCH`."""
-    transaction.parse_response = _Replies().parse_response  # type: ignore[method-assign, assignment]
+    vars(transaction)["parse_response"] = _Replies().parse_response
 
 
 class _Replies:

@@ -348,13 +348,18 @@ async def with_delayed_commands(**options):
 async def test_commands_that_nobody_waits_for_share_an_entry():
     # semantics: W8
     bench, calls = await with_delayed_commands()
-    await advance(0.085)
+    await advance(0.035)
     assert bench.taken == [[b"1"]]
     await advance(0.01)
     assert bench.taken == [[b"1"], [b"2", b"3"]]
     assert not any(call.done() for call in calls)
     bench.apply(bench.batches[1])
     await asyncio.gather(*calls)
+    bench.commits.submit([b"4"], now_s() + 10, may_delay=True)
+    await advance(0.085)
+    assert len(bench.taken) == 2, "after an entry with several commands, the delay is doubled"
+    await advance(0.015)
+    assert bench.taken[2] == [b"4"]
 
 
 @in_virtual_time

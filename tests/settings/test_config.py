@@ -142,13 +142,13 @@ def test_a_monitor_has_the_same_layers(tmp_path: Path, monkeypatch: pytest.Monke
     [
         ("", 2),
         ("entry_delay_ms_max = 50", 1),
-        ("entry_delay_ms_max = 30\nentry_delay_busy_factor = 2", 2),
+        ("entry_delay_ms_max = 30\nentry_delay_factor_max = 2", 2),
     ],
 )
 def test_a_chosen_delay_of_entries_also_holds_under_load(tmp_path, limits, factor):
     file = tmp_path / "node.toml"
     file.write_text(f"[limits]\n{limits}\n")
-    assert load_node_config(file).node_limits().entry_delay_busy_factor == factor
+    assert load_node_config(file).node_limits().entry_delay_factor_max == factor
 
 
 def test_layers_join_inside_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

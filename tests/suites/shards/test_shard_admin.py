@@ -44,6 +44,7 @@ async def test_a_single_cluster_stores_nothing_of_shards(world):
 
 async def test_shards_wait_until_every_member_is_upgraded(world):
     world.home.engine.version = EVIDENCE_VERSION
+    await world.home.restore(None)
     with pytest.raises(errors.Unavailable, match="run this version") as refusal:
         await world.add("s2")
     assert refusal.value.definite
