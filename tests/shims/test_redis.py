@@ -113,11 +113,13 @@ async def test_the_feed_reads_any_entries(redis_server, protocol):
         for name in expected:
             more = {"note": "x\r\n" * 100_000} if name == "b700" else {}
             entries.xadd(stream_key(service), {**more, "branch": name})
+            if name in ("b100", "b800"):  # in a usual answer, and in one for the driver
+                entries.xadd(stream_key(service), {"branch": b"\xff"})
         await entries.execute()
     probe, found = RedisProbe([f"{redis_server.url}?protocol={protocol}"]), []
     async with aclosing(probe.follow(probe.endpoints[0], service)) as feed:
         while len(found) < len(expected):
-            found += await anext(feed)
+            found += [one for one in await anext(feed) if one.isascii()]
     await probe.close()
     assert found == expected
 

@@ -48,7 +48,7 @@ async def read_entries(connection: Any) -> tuple[list[bytes], list[BranchId]]:
         return [], []
     entries = next(iter(answer.values())) if isinstance(answer, dict) else answer[0][1]
     return [entry_id for entry_id, _ in entries], [
-        BranchId(fields[at + 1].decode())
+        _branch_id(fields[at + 1])
         for _, fields in entries
         for at in range(0, len(fields), 2)
         if fields[at] == b"branch" and fields[at + 1]
@@ -71,4 +71,9 @@ def usual_entries(received: bytes) -> tuple[list[bytes], list[BranchId]] | None:
         and set(lines[5::_LINES_PER_ENTRY]) == {b"branch"}
         and lines[6::_LINES_PER_ENTRY] == [b"$%d" % len(branch) for branch in branches]
     )
-    return (entry_ids, [BranchId(one.decode()) for one in branches if one]) if is_usual else None
+    return (entry_ids, [_branch_id(one) for one in branches if one]) if is_usual else None
+
+
+def _branch_id(value: bytes) -> BranchId:
+    # Anybody can add an entry. An error here would break the feed until the stream is trimmed.
+    return BranchId(value.decode(errors="replace"))
