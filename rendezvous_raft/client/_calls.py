@@ -9,12 +9,20 @@ import math
 import time
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Generic, cast
 
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import evidence, results
-from rendezvous_raft.client._messages import AnswerT, Method, ResultT, check_size, set_duration
+from rendezvous_raft.client._messages import (
+    AnswerT,
+    Draft,
+    Method,
+    Registered,
+    ResultT,
+    check_size,
+    set_duration,
+)
 from rendezvous_raft.client._policy import ANY, Attempt, Outcome, Retries
 from rendezvous_raft.client.arguments import (
     AttemptEnded,
@@ -78,7 +86,7 @@ class Call(Generic[AnswerT, ResultT]):
     """
 
     method: Method[AnswerT, ResultT]
-    request: Message
+    content: Message | Draft
     timeout_s: float
     """Time for all attempts together."""
     session: Session | None = None
@@ -105,7 +113,16 @@ class Call(Generic[AnswerT, ResultT]):
     """Yields the further attempts. A call whose first attempt succeeds has none."""
 
     def __post_init__(self) -> None:
-        self.size_bytes = check_size(self.request)
+        self.size_bytes = check_size(self.content)
+        if isinstance(self.content, Draft):
+            self.registers = self.content.branch_ids
+
+    @property
+    def request(self) -> Message:
+        """The request message. A draft that has become one cannot join a series."""
+        if isinstance(self.content, Draft):
+            self.content = self.content.message()
+        return self.content
 
     @property
     def blocking_s(self) -> float | None:
@@ -119,7 +136,7 @@ class Call(Generic[AnswerT, ResultT]):
         retries, router = routes.home, routes.router
         if router is not None and router.map.version:
             if self.shard is None:
-                self.shard = router.shard_for(self.request)
+                self.shard = router.shard_for(self.content)
             retries = router.retries_of(self.shard)
         self._retries = retries
         self._started_at = self.sent_at = now = time.monotonic()
@@ -181,13 +198,16 @@ class Call(Generic[AnswerT, ResultT]):
             set_duration(self.request, "timeout", left_s if left_s > 0 else attempt_s / 2)
         return attempt_s
 
-    def succeed(self, answer: AnswerT) -> ResultT:
+    def succeed(self, answer: AnswerT | Registered) -> ResultT:
         """Converts the answer, and stores in the context what the answer proves."""
-        result = self.method.convert(answer)
+        if isinstance(answer, Message):
+            result = self.method.convert(answer)
+            cluster = identity_text(getattr(answer, "cluster_identity", 0))
+        else:  # the answer to a series is converted once for all calls
+            result, cluster = cast("ResultT", answer), answer.cluster_identity
         revision = getattr(answer, "revision", 0)
         if not self.method.is_write:
             revision = _proven_by_read(revision)
-        cluster = identity_text(getattr(answer, "cluster_identity", 0))
         # Unless it timed out, a wait has seen the branches that it requires, except for those that
         # are not registered yet.
         seen = self.requires
@@ -214,7 +234,7 @@ class Call(Generic[AnswerT, ResultT]):
             from rendezvous_raft.client._shards import shard_named_by  # noqa: PLC0415 - rare
             from rendezvous_raft.protocol.shard_map import HOME, shard_of  # noqa: PLC0415
 
-            shard = shard_named_by(self.request)
+            shard = shard_named_by(self.content)
             if shard == ANY and self.shard is None:
                 shard = HOME  # the client knows no other
             if shard != shard_of(session.request_id):

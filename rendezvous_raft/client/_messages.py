@@ -7,10 +7,11 @@ open". Where it is only shown to people, it becomes None.
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import astuple, dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -37,6 +38,7 @@ from rendezvous_raft.types import (
     Verdict,
     WaitOutcome,
     identity_text,
+    value,
 )
 
 if TYPE_CHECKING:
@@ -110,40 +112,72 @@ _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 AnswerT = TypeVar("AnswerT", bound=Message)
 ResultT = TypeVar("ResultT")
 EnumT = TypeVar("EnumT")
+Registered: TypeAlias = results.RegisterBranchResult | results.RegisterBranchesResult
+
+_SPEC_FIELDS = BranchSpec.__match_args__
+fields_of = attrgetter(*_SPEC_FIELDS)
 
 
 # Requests
 
 
-def fill_branch(
-    branch: pb.BranchSpec, spec: BranchSpec, session: Session | None, ids: IdFactory
-) -> str:
-    """Fills the message of a branch, and returns its id. Chooses a missing id and zone."""
-    # In place, and without empty fields: a message that is passed to another one is copied.
-    branch.branch_id = branch_id = (
-        ids.branch_id(spec.service)
-        if spec.branch_id is None
-        else checked_id("branch_id", spec.branch_id)
-    )
-    branch.service = spec.service or ""
-    if spec.regions is not None:  # pyright: ignore[reportUnnecessaryComparison]
-        branch.MergeFromString(_regions_field(*check_names("regions", spec.regions)))
-    if spec.monitored is not None:  # pyright: ignore[reportUnnecessaryComparison]
-        branch.monitored = spec.monitored
-    if zone := (session and session.zone) if spec.zone is None else spec.zone:
-        branch.zone = zone
-    if spec.tag:
-        branch.tag = spec.tag
-    if spec.parent_branch_id:
-        branch.parent_branch_id = spec.parent_branch_id
-    if spec.locator:
-        branch.locator = spec.locator
-    return branch_id
+@value
+class Draft:
+    """A registration of branches before it is a message. In a series, it never becomes one."""
+
+    request_id: str
+    branch_ids: tuple[str, ...]
+    shapes: tuple[bytes, ...]
+    """The serialized message of each branch, without its id."""
+    is_single: bool
+    """Whether the method is `RegisterBranch`."""
+
+    def message(self) -> pb.RegisterBranchRequest | pb.RegisterBranchesRequest:
+        """Builds the request."""
+        kind = pb.RegisterBranchRequest if self.is_single else pb.RegisterBranchesRequest
+        request = kind(request_id=self.request_id)
+        for branch_id, shape in zip(self.branch_ids, self.shapes, strict=True):
+            branch = (
+                request.branch
+                if isinstance(request, pb.RegisterBranchRequest)
+                else request.branches.add()
+            )
+            branch.MergeFromString(shape)
+            branch.branch_id = branch_id
+        return request
+
+    def result(self, first: Registered, place: int) -> Registered:
+        """Returns the result of this call from that of the first one in its series."""
+        ids: Any = self.branch_ids[0] if self.is_single else self.branch_ids
+        revision, cluster = first.revision + place, first.cluster_identity
+        return type(first)(
+            self.request_id, ids, first.already_existed, revision, cluster, first.unannounced
+        )
 
 
-@lru_cache(maxsize=64)
-def _regions_field(*regions: str) -> bytes:
-    return pb.BranchSpec(regions=regions).SerializeToString()
+def draft_of(
+    request_id: str,
+    specs: Iterable[tuple[Any, ...]],
+    session: Session | None,
+    ids: IdFactory,
+    *,
+    is_single: bool,
+) -> Draft:
+    """Drafts a registration from the `fields_of` its branches. Chooses missing ids and zones."""
+    branch_ids, shapes = [], []
+    for service, regions, given, tag, zone, parent, monitored, locator in specs:
+        branch_ids.append(
+            ids.branch_id(service) if given is None else checked_id("branch_id", given)
+        )
+        in_zone = (session and session.zone) if zone is None else zone
+        names = () if regions is None else tuple(check_names("regions", regions))
+        shapes.append(_shape(service, names, None, tag, in_zone, parent, monitored, locator or b""))
+    return Draft(request_id, tuple(branch_ids), tuple(shapes), is_single)
+
+
+@lru_cache(maxsize=128)
+def _shape(*fields: Any) -> bytes:
+    return pb.BranchSpec(**dict(zip(_SPEC_FIELDS, fields, strict=True))).SerializeToString()
 
 
 def freshness(
@@ -170,24 +204,17 @@ def freshness(
     }
 
 
+@lru_cache(maxsize=128)
+def scope_of(*fields: Any) -> types.Scope:
+    """Returns the message with the fields of a `ScopeDescription`. Callers must not change it."""
+    return types.Scope(**dict(zip(results.ScopeDescription.__match_args__, fields, strict=True)))
+
+
 def described_scope(scope: results.ScopeDescription | None) -> types.Scope | None:
     """Builds the message of a scope."""
     if scope is None:
         return None
-    return types.Scope(
-        services=check_names("services", scope.services),
-        region=scope.region,
-        tag=scope.tag,
-        zone=scope.zone,
-        waiter_service=scope.waiter_service,
-        wait_dependencies=scope.wait_dependencies,
-    )
-
-
-def duration(value_s: float) -> Duration:
-    """Builds the message of a duration."""
-    whole = int(value_s)
-    return Duration(seconds=whole, nanos=int((value_s - whole) * 1e9))
+    return scope_of(tuple(check_names("services", scope.services)), *astuple(scope)[1:])
 
 
 def set_duration(request: Message, name: str, value_s: float) -> None:
@@ -196,12 +223,21 @@ def set_duration(request: Message, name: str, value_s: float) -> None:
     field_value.nanos = int((value_s - whole) * 1e9)
 
 
-def check_size(request: Message) -> int:
+def check_size(request: Message | Draft) -> int:
     """Returns the size of a message that gRPC can send. Its own error looks like a lost connection.
 
     Raises:
         LimitExceeded: The message is too large. The error names its largest field.
     """
+    if isinstance(request, Draft):
+        try:
+            ids = request.request_id + "".join(request.branch_ids)
+            size_bytes = (
+                len(ids.encode()) + sum(map(len, request.shapes)) + 16 * len(request.shapes)
+            )
+        except (TypeError, ValueError):  # The caller must get protobuf's verdict on these ids.
+            size_bytes = REQUEST_BYTES_MAX
+        return size_bytes if size_bytes < REQUEST_BYTES_MAX else check_size(request.message())
     size_bytes = request.ByteSize()
     if size_bytes <= REQUEST_BYTES_MAX:
         return size_bytes
@@ -608,13 +644,12 @@ def known(values: Mapping[int, EnumT], number: int, what: str) -> EnumT:
     Raises:
         InternalError: This version does not know the value.
     """
-    value = values.get(number)
-    if value is None:
+    if (found := values.get(number)) is None:
         raise InternalError(
             f"the node answered with an unknown {what}: {number}. If the node runs a newer version"
             " than this client, upgrade the client"
         )
-    return value
+    return found
 
 
 def seconds_of(duration: Duration) -> float:

@@ -20,9 +20,9 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -42,14 +42,20 @@ from rendezvous_raft.client._errors import (
     error_from_failure,
     no_answer,
 )
-from rendezvous_raft.client._messages import AnswerT, duration
+from rendezvous_raft.client._messages import AnswerT, Draft, Registered, set_duration
 from rendezvous_raft.client._policy import Attempt, CallKind
 from rendezvous_raft.errors import DeadlineExceeded, Overloaded, RendezvousError
-from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import (
+    BRANCHES_PER_CALL_MAX,
+    DEADLINE_SPREAD,
+    GRPC_MESSAGE_BYTES_MAX,
+)
 
 BATCH_CALLS_MAX = BRANCHES_PER_CALL_MAX
 BATCH_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX // 2
 """Bytes in one batch. A single larger call gets a batch for itself."""
+SERIES_CALLS_MIN = 4
+"""Fewer registrations stay single items, because each series costs the node a command."""
 WRITES_MAX = 10_000
 """Writes in one pipeline, queued and in flight. The node limits the waits."""
 STREAM_AGE_S_MAX = 300.0
@@ -63,6 +69,7 @@ TIMER_STEP_S = 0.005
 WAKES_PER_TURN = 128
 """Callers that one turn of an event loop wakes. Each waking makes objects that live until the next
 turn. Several hundred of them start the garbage collector, which then visits every waiting call."""
+_REGISTRATIONS = ("register_branch", "register_branches")
 
 timer = background.Scheduler("rendezvous-timer")
 """Not the background thread, which runs the hooks of the application."""
@@ -113,7 +120,7 @@ class Item(Generic[AnswerT]):
 
     __slots__ = (
         "deadline", "error", "is_over", "is_write", "loop", "may_delay", "method", "pipeline",
-        "request", "result", "sequence", "size_bytes", "started_at", "stream", "wake",
+        "place", "request", "result", "sequence", "size_bytes", "started_at", "stream", "wake",
     )  # fmt: skip
 
     def __init__(
@@ -123,11 +130,11 @@ class Item(Generic[AnswerT]):
         wake: Callable[[], object],
         loop: Loop | None,
     ) -> None:
-        self.method, self.request, self.size_bytes = call.method, call.request, call.size_bytes
         self.is_write = call.method.is_write
         self.wake, self.loop = wake, loop
         self.started_at = now = time.monotonic()
         self.deadline = now + call.prepare(attempt, now)
+        self.method, self.request, self.size_bytes = call.method, call.content, call.size_bytes
         self.may_delay = call.may_delay
         """Whether the node may keep it for a later log entry."""
         self.sequence = 0
@@ -136,24 +143,21 @@ class Item(Generic[AnswerT]):
         """The stream on which it is in flight."""
         self.is_over = True
         """False from `submit` until it ends."""
-        self.result: pb.ExecuteResult | None = None
+        self.result: AnswerT | Registered | None = None
+        self.place: int | None = None
+        """Its place among the calls of a series that share `result`."""
         self.error: RendezvousError | None = None
 
-    def answer(self) -> AnswerT | None:
+    def answer(self) -> AnswerT | Registered | None:
         """Returns the answer, or raises the error. None: the call must travel alone."""
-        if self.result is None:
-            if self.error is None:
-                return None
-            try:
-                raise self.error
-            finally:
-                self.error = None  # its traceback refers to this object
-        if not self.result.HasField("failure"):
-            answer: AnswerT = getattr(self.result, self.method.execute_field)
-            return answer
-        if _is_unknown_call(self.result):
-            return None
-        raise error_from_failure(self.result.failure)
+        if self.place is not None:
+            return cast("Draft", self.request).result(cast("Registered", self.result), self.place)
+        if self.error is None:
+            return self.result
+        try:
+            raise self.error
+        finally:
+            self.error = None  # its traceback refers to this object
 
     def cancel(self) -> None:
         """Ends the call, because its caller has left."""
@@ -178,6 +182,7 @@ class _Stream:
     """Wakes the sender. `ring` keeps it short."""
     is_aborted: bool = False
     has_answered: bool = False
+    takes_series: bool = False
     ended: threading.Event = field(default_factory=threading.Event)
 
     def ring(self) -> None:
@@ -416,7 +421,8 @@ class Pipeline:
                 if stream.cancelled or (self._queued if is_current else cancelled):
                     stream.ring()
             if items or cancelled or hurries:
-                yield _batch_of(items, cancelled, hurries=hurries)
+                batch = pb.ExecuteRequest(cancelled=cancelled, hurry=hurries)
+                yield _filled(batch, _in_series(items) if stream.takes_series else zip(items))
 
     def _receive(self, stream: _Stream) -> None:
         """Opens a stream, hands over its results until it ends, and then fails its other calls."""
@@ -460,12 +466,21 @@ class Pipeline:
         if not stream.has_answered or response.HasField("shard_map"):
             self._link.shards_reported(response.shard_map.SerializeToString())
         with self._lock:
-            stream.has_answered = True
+            stream.has_answered, stream.takes_series = True, response.takes_series
             for result in response.results:
-                item = stream.in_flight.get(result.sequence)
-                if item is not None:  # else it has timed out or was cancelled
-                    item.result = result
-                    if not item.is_write and _is_unknown_call(result):
+                kind, first = result.WhichOneof("outcome"), None
+                series = result.series[:] if kind in _REGISTRATIONS else ()
+                for place, sequence in enumerate(series or (result.sequence,)):
+                    if (item := stream.in_flight.get(sequence)) is None:
+                        continue  # it has timed out or was cancelled
+                    if series:
+                        first = first or item.method.convert(getattr(result, kind))
+                        item.result, item.place = first, place
+                    elif kind != "failure":
+                        item.result = getattr(result, item.method.execute_field)
+                    elif result.failure.details.get("field") != "items.operation":
+                        item.error = error_from_failure(result.failure)
+                    elif not item.is_write:  # the node does not know the operation
                         self.serves_reads = False
                     self._end_item(item)
                     answered.append(item)
@@ -520,24 +535,51 @@ class Pipeline:
             current.ring()
 
 
-def _batch_of(items: list[AnyItem], cancelled: list[int], *, hurries: bool) -> pb.ExecuteRequest:
-    batch = pb.ExecuteRequest(cancelled=cancelled, hurry=hurries)
-    add, now, longest_ms = batch.items.add, time.monotonic(), 1
+def _in_series(items: list[AnyItem]) -> Iterator[Sequence[AnyItem]]:
+    """Groups the registrations that differ only in their ids, and yields other calls alone.
+
+    A registration overtakes only reads, and the registrations of other requests.
+    """
+    groups: list[list[AnyItem]] = []
+    joinable: dict[object, list[AnyItem]] = {}
+    request_ids: set[str] = set()
     for item in items:
-        message = add()
-        message.sequence = item.sequence
+        draft = item.request
+        if isinstance(draft, Draft) and draft.shapes and draft.request_id not in request_ids:
+            request_ids.add(draft.request_id)
+            group = joinable.get(key := (draft.shapes, draft.is_single, item.may_delay))
+            spread_s = DEADLINE_SPREAD * (item.deadline - item.started_at)
+            if group is None or not 0 <= item.deadline - group[0].deadline <= spread_s:
+                groups.append(group := [])
+                joinable[key] = group
+            group.append(item)
+        else:
+            groups.append([item])
+            if item.is_write:
+                joinable.clear()
+    for group in groups:
+        yield from [group] if len(group) >= SERIES_CALLS_MIN else zip(group)
+
+
+def _filled(batch: pb.ExecuteRequest, groups: Iterable[Sequence[AnyItem]]) -> pb.ExecuteRequest:
+    add, now, longest_ms = batch.items.add, time.monotonic(), 1
+    for group in groups:
+        item, message = group[-1], add()
+        message.sequence, request = item.sequence, item.request
         message.timeout_ms = timeout_ms = max(1, math.ceil((item.deadline - now) * 1_000))
+        longest_ms = max(longest_ms, timeout_ms)
         if item.may_delay:
             message.may_delay = True
-        getattr(message, item.method.execute_field).CopyFrom(item.request)
-        if timeout_ms > longest_ms:  # noqa: PLR1730 - faster than `max`
-            longest_ms = timeout_ms
-    batch.timeout.CopyFrom(duration(longest_ms / 1_000))  # older nodes know no other
+        if len(group) > 1:
+            drafts = cast("list[Draft]", [one.request for one in group])
+            message.series.sequences.extend([one.sequence for one in group])
+            message.series.request_ids.extend([one.request_id for one in drafts])
+            message.series.branch_ids.extend([each for one in drafts for each in one.branch_ids])
+            request = replace(drafts[0], request_id="", branch_ids=("",) * len(drafts[0].shapes))
+        operation = getattr(message, item.method.execute_field)
+        operation.CopyFrom(request.message() if isinstance(request, Draft) else request)
+    set_duration(batch, "timeout", longest_ms / 1_000)  # older nodes know no other
     return batch
-
-
-def _is_unknown_call(result: pb.ExecuteResult) -> bool:
-    return result.HasField("failure") and result.failure.details.get("field") == "items.operation"
 
 
 def _wake(items: list[AnyItem]) -> None:

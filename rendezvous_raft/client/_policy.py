@@ -55,6 +55,10 @@ class CallKind(enum.Enum):
     """It may take effect twice, so the client never repeats a call that may have happened."""
 
 
+# Reading a member from its enum is slow in Python 3.11.
+_READ, _NON_IDEMPOTENT = CallKind.READ, CallKind.NON_IDEMPOTENT
+
+
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """How often and how fast a client retries. Durations are in seconds.
@@ -222,7 +226,7 @@ class Retries:
         self, kind: CallKind, now: float, deadline: float, blocked_until: float | None
     ) -> Attempt:
         """Returns the first attempt of a call. The arguments are those of `attempts`."""
-        if kind is not CallKind.NON_IDEMPOTENT:
+        if kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now, deadline, blocked_until)
         return Attempt(self._endpoints_for(kind).choose(now), deadline, 0.0, 1)
 
@@ -232,7 +236,7 @@ class Retries:
         self.budget.deposit()
 
     def _endpoints_for(self, kind: CallKind) -> Endpoints:
-        return self.endpoints if kind is CallKind.READ else self.write_endpoints
+        return self.endpoints if kind is _READ else self.write_endpoints
 
     def attempts(
         self,

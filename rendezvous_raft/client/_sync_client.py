@@ -21,7 +21,6 @@ from google.protobuf.message import Message
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import _calls, _messages, checks, results
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._messages import AnswerT, Method, ResultT, freshness
@@ -268,22 +267,12 @@ class Client:
             BranchNotFound: The parent is unknown.
         """
         request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
-        spec = BranchSpec(
-            service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
-        )
-        request = pb.RegisterBranchRequest(request_id=request_id)
-        branch_id = _messages.fill_branch(request.branch, spec, session, self._ids)
+        spec = service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
+        draft = _messages.draft_of(request_id, (spec,), session, self._ids, is_single=True)
         await_s = optional_seconds("await_registration", await_registration)
-        return self._call(
-            Call(
-                _messages.REGISTER_BRANCH,
-                request,
-                self._timeout_s(timeout, await_s),
-                session,
-                registers=(branch_id,),
-                await_registration_s=await_s,
-            )
-        )
+        call = Call(_messages.REGISTER_BRANCH, draft, self._timeout_s(timeout, await_s), session)
+        call.await_registration_s = await_s
+        return self._call(call)
 
     def register_branches(
         self,
@@ -312,21 +301,12 @@ class Client:
             BranchNotFound: A parent is unknown.
         """
         request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
-        request = pb.RegisterBranchesRequest(request_id=request_id)
-        new = [
-            _messages.fill_branch(request.branches.add(), s, session, self._ids) for s in branches
-        ]
+        specs = map(_messages.fields_of, branches)
+        draft = _messages.draft_of(request_id, specs, session, self._ids, is_single=False)
         await_s = optional_seconds("await_registration", await_registration)
-        return self._call(
-            Call(
-                _messages.REGISTER_BRANCHES,
-                request,
-                self._timeout_s(timeout, await_s),
-                session=session,
-                registers=tuple(new),
-                await_registration_s=await_s,
-            )
-        )
+        call = Call(_messages.REGISTER_BRANCHES, draft, self._timeout_s(timeout, await_s), session)
+        call.await_registration_s = await_s
+        return self._call(call)
 
     def close_branch(
         self,
@@ -484,13 +464,10 @@ class Client:
             return missing
         request_id, session = find_request(request_id)
         services = checks.one_or_more(service, services)
-        scope = types.Scope(
-            services=services,
-            region=self.region if region is None else region,
-            tag=tag,
-            zone=checks.waiter_zone(zone, services, session),
-            waiter_service=waiter_service,
-            wait_dependencies=wait_dependencies,
+        region = self.region if region is None else region
+        zone = checks.waiter_zone(zone, services, session)
+        scope = _messages.scope_of(
+            tuple(services or ()), region, tag, zone, waiter_service, wait_dependencies
         )
         wait_s = _calls.WAIT_S_MAX if timeout is None else checks.check_seconds("timeout", timeout)
         await_s = optional_seconds("await_registration", await_registration)
@@ -559,14 +536,12 @@ class Client:
         """
         request_id, session = find_request(request_id)
         services = checks.one_or_more(service, services)
+        region = self.region if region is None else region
+        zone = checks.waiter_zone(zone, services, session)
         request = pb.CheckRequestRequest(
             request_id=request_id,
-            scope=types.Scope(
-                services=services,
-                region=self.region if region is None else region,
-                tag=tag,
-                zone=checks.waiter_zone(zone, services, session),
-                wait_dependencies=wait_dependencies,
+            scope=_messages.scope_of(
+                tuple(services or ()), region, tag, zone, "", wait_dependencies
             ),
             detailed=detailed,
             **freshness(session, min_revision, consistency),
@@ -887,9 +862,10 @@ class Client:
             scope=_messages.described_scope(scope),
             required_branches=check_names("required_branches", required_branches),
             open_only=open_only,
-            await_registration=None if await_s is None else _messages.duration(await_s),
             **freshness(session, min_revision, consistency),
         )
+        if await_s is not None:
+            _messages.set_duration(request, "await_registration", await_s)
         with closing(self._stream(_messages.WATCH_REQUEST, request)) as descriptions:
             for succeeded, description in descriptions:
                 succeeded()

@@ -21,14 +21,18 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
-from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _messages, background
+from rendezvous_raft.client import background
 from rendezvous_raft.client._calls import Call
-from rendezvous_raft.client._messages import fill_branch
+from rendezvous_raft.client._messages import (
+    REGISTER_BRANCH,
+    REGISTER_BRANCHES,
+    Method,
+    draft_of,
+    fields_of,
+)
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName
-from rendezvous_raft.types import identity_text
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._async_client import AsyncClient
@@ -177,18 +181,12 @@ class _Sending(Generic[BranchT]):
         self._sent: Sent[Any] | None = None
         """The attempt in flight."""
         self._client._check_open()
-        session, ids = branches[0].session, self._client._ids
-        request: pb.RegisterBranchRequest | pb.RegisterBranchesRequest
-        method: _messages.Method[Any, Any] = _messages.REGISTER_BRANCH
-        if len(branches) == 1:
-            request = pb.RegisterBranchRequest(request_id=session.request_id)
-            new = [fill_branch(request.branch, branches[0].spec, session, ids)]
-        else:
-            method = _messages.REGISTER_BRANCHES
-            request = pb.RegisterBranchesRequest(request_id=session.request_id)
-            new = [fill_branch(request.branches.add(), one.spec, session, ids) for one in branches]
+        session, is_single = branches[0].session, len(branches) == 1
+        specs = [fields_of(branch.spec) for branch in branches]
+        draft = draft_of(session.request_id, specs, session, self._client._ids, is_single=is_single)
+        method: Method[Any, Any] = REGISTER_BRANCH if is_single else REGISTER_BRANCHES
         timeout_s = self._client._default_timeout_s if is_urgent else REGISTRATION_S
-        self._call = Call(method, request, timeout_s, registers=tuple(new), may_delay=not is_urgent)
+        self._call = Call(method, draft, timeout_s, may_delay=not is_urgent)
         self._attempt = self._call.start(self._client._routes)
 
     def resume(self) -> None:
@@ -225,10 +223,9 @@ class _Sending(Generic[BranchT]):
             return False
         call.report_end(None)
         call.answered(self._attempt)
-        cluster = identity_text(answer.cluster_identity)
-        session = self._branches[0].session
-        session.acknowledge(call.registers, revision=answer.revision, cluster_identity=cluster)
-        if answer.unannounced or answer.HasField("node_time"):
-            with suppress(UnknownName):  # The branch is registered, and its readers get the error.
-                client._mistakes.check(call.method.convert(answer))
+        call.session = self._branches[
+            0
+        ].session  # only now: a failure must not withdraw the branches
+        with suppress(UnknownName):  # The branch is registered, and its readers get the error.
+            client._mistakes.check(call.succeed(answer))
         return True

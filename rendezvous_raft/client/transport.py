@@ -25,6 +25,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cache, partial
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, cast
 
 import grpc
@@ -39,7 +40,7 @@ from rendezvous_raft.client._connections import (
     not_sent,
 )
 from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
-from rendezvous_raft.client._messages import AnswerT, Method, ResultT
+from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
 from rendezvous_raft.client._pipeline import Item, Loop, Pipeline, StreamCall, call_in
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
 from rendezvous_raft.errors import (
@@ -292,7 +293,7 @@ class Transport:
 class AsyncTransport(Transport):
     """Sends the calls of an `AsyncClient`. Any number of event loops may use it."""
 
-    async def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
+    async def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT | Registered:
         """Sends a call to one endpoint and waits for the answer.
 
         Raises:
@@ -301,7 +302,7 @@ class AsyncTransport(Transport):
         loop, is_alone = asyncio.get_running_loop(), False
         while True:
             ended: asyncio.Future[None] = loop.create_future()
-            sent = self.start(call, attempt, partial(_finish, ended), loop, is_alone=is_alone)
+            sent = self.start(call, attempt, MethodType(_finish, ended), loop, is_alone=is_alone)
             try:
                 await ended
             except BaseException:
@@ -350,7 +351,7 @@ class AsyncTransport(Transport):
 class SyncTransport(Transport):
     """Sends the calls of a `Client`. Any number of threads may use it."""
 
-    def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
+    def send(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT | Registered:
         """Sends a call to one endpoint and waits for the answer.
 
         Raises:

@@ -6,7 +6,7 @@ and quicker to decode and to apply, because its branches share their names and s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
@@ -75,6 +75,23 @@ def merge(
         counts.append(len(branches))
     columns = tuple(request_ids), tuple(counts), tuple(branch_ids), tuple(shape_numbers)
     return RegisterMany(command_id, *columns, tuple(shapes), at_ms, caller)
+
+
+def repeat(
+    first: RegisterBranches, request_ids: Sequence[RequestId], branch_ids: Sequence[BranchId]
+) -> RegisterMany:
+    """Returns a command that registers the same branches for each request, under other ids."""
+    width, length = len(first.branches), len(request_ids)
+    return RegisterMany(
+        first.command_id,
+        tuple(request_ids),
+        (width,) * length,
+        tuple(branch_ids),
+        tuple(range(width)) * length,
+        tuple([_with_id(new, BranchId("")) for new in first.branches]),
+        first.at_ms,
+        first.caller,
+    )
 
 
 def without(command: RegisterMany, place: int) -> RegisterMany:

@@ -298,6 +298,11 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         return self._registrations.begin(registrations, deadline_s)
 
     @property
+    def registrations(self) -> Registrations:
+        """Proposes registrations without a task."""
+        return self._registrations
+
+    @property
     def stores_callers(self) -> bool:
         """Whether every member can apply a command that names its caller."""
         return self._registrations.stores_callers

@@ -28,7 +28,8 @@ from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.shards import Shards
 from rendezvous_raft.node.writes import Write, Writes
 from rendezvous_raft.protocol.limits import REGIONS_PER_CALL_MAX, NodeLimits
-from rendezvous_raft.types import RequestId
+from rendezvous_raft.protocol.shard_map import shard_of
+from rendezvous_raft.types import BranchId, RequestId
 
 Begun: TypeAlias = Iterator[Write | errors.RendezvousError]
 """The writes, each for the next `count` registrations, and the error of each refused one."""
@@ -96,6 +97,28 @@ class Registrations:
                 else:
                     admitted.append(registration)
             yield from self._propose(admitted, caller, deadline_s, may_delay=may_delay)
+
+    def begin_series(
+        self,
+        first: BranchRegistration,
+        request_ids: Sequence[RequestId],
+        branch_ids: Sequence[BranchId],
+        deadline_s: float,
+    ) -> Write | None:
+        """Proposes registrations that differ from the first one only in their ids, or none of them.
+
+        Returns None, or raises a `RendezvousError`, if each registration needs a separate verdict.
+        """
+        state = self.replicator.state.state
+        room = self.limits.proposals_in_flight_max - self.admission.proposals
+        if state.version < BATCHES_VERSION or room < len(request_ids):
+            return None
+        if len(set(map(shard_of, request_ids))) > 1:
+            return None
+        self.admission.refuse_new_calls()
+        self.admit(first.request_id, first.branches)
+        command = batches.repeat(self.command_for(first), request_ids, branch_ids)
+        return self.writes.begin_many(command, deadline_s, may_delay=first.may_delay)
 
     def _propose(
         self, admitted: list[BranchRegistration], caller: str, deadline_s: float, *, may_delay: bool

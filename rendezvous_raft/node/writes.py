@@ -158,6 +158,22 @@ class Write:
         self._report("rejected", rejected)
         return outcomes
 
+    def end_if_all_new(self) -> tuple[BranchesRegistered, Revision] | None:
+        """Replaces `end` if every part has registered new branches. Returns the first result.
+
+        Otherwise it returns None and changes nothing.
+        """
+        answer, command = self.answer, self._many
+        if command is None or self._given_up or answer.cancelled() or answer.exception():
+            return None
+        result = cast("ManyRegistered", cast("Applied", answer.result()[0]).result)
+        if result.unusual:
+            return None
+        self._leave()
+        self._report("applied", self.count)
+        ids = command.request_ids[0], command.branch_ids[: command.counts[0]]
+        return BranchesRegistered(*ids, already_existed=False), result.first
+
     def _rejection(self, result: Rejected, at: Revision) -> errors.RendezvousError:
         error = rejection_error(result, at)
         if isinstance(error, errors.LimitExceeded):

@@ -54,6 +54,9 @@ CONTEXT_BYTES_MAX = 2_048
 """Bytes of an encoded context. Leaves room in an SQS attribute and in gRPC headers."""
 CONTEXT_BRANCHES_MAX = 16
 """Branch ids in a context whose registration is not acknowledged yet."""
+DEADLINE_SPREAD = 0.01
+"""Registrations share the latest of their deadlines if these differ by at most this part of the
+timeout. A client gives each item the time that it has left, so they are rarely equal."""
 CLOCK_SKEW_MS_MAX = 600_000
 """Difference between the clocks of a writer and a node above which the SDK warns."""
 BAGGAGE_BYTES_MAX = 8_192

@@ -43,6 +43,11 @@ class Permit:
         """The name that the cluster stores with the caller's branches and closes."""
         access.check_validity(self.caller, action=action, peer=self.peer)
 
+    @property
+    def registers_freely(self) -> bool:
+        """Whether `admit` would accept every registration, and count none against a rate."""
+        return Permission.REGISTER in self.caller.permissions and not self._has_rate
+
     def admit(self, rule: Rule, action: str, request: Any) -> None:
         """Raises `PermissionDenied` or `Overloaded` unless a call or an item may begin."""
         caller = self.caller

@@ -7,6 +7,9 @@ ready, and all results of one turn of the event loop share a message. If the nod
 with an error, it first sends the result of every item that it had begun. A write without a result
 therefore did not happen, and its client can send it to another node at once.
 
+The calls of a series (`series.py`) also share one item and one result, while nothing sets one of
+them apart.
+
 The node stops reading a stream that has too many writes in progress, or too many unread results.
 Items that block do not count there, because the item that ends them may come later on the same
 stream. The limits of the node refuse them instead.
@@ -17,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
@@ -25,11 +29,16 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import hurry as hurry_relays
 from rendezvous_raft.errors import Draining, InvalidArgument, Overloaded, RendezvousError
 from rendezvous_raft.node.calls import WaitAnswer
-from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import (
+    BRANCHES_PER_CALL_MAX,
+    DEADLINE_SPREAD,
+    GRPC_MESSAGE_BYTES_MAX,
+)
 from rendezvous_raft.server.access.permits import cut_off
 from rendezvous_raft.server.api.failures import status_of
 from rendezvous_raft.server.api.fields import check_count, duration_s
 from rendezvous_raft.server.api.rpcs import MALFORMED, Call, WaitSteps, WriteSteps, check_size
+from rendezvous_raft.server.api.series import Series, calls_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -50,9 +59,6 @@ RESPONSE_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX // 2
 still fits a gRPC message."""
 _ENVELOPE_BYTES = 32
 """What a result and its response add to the response of a method, at most."""
-DEADLINE_SPREAD = 0.01
-"""Registrations share the latest of their deadlines if these differ by at most this part of the
-timeout. A client gives each item the time that it has left, so they are rarely equal."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -176,6 +182,8 @@ class ExecuteStream:
         """The running items. A client that uses a number twice can only cancel the later item."""
         self._gathered: list[_Item] = []
         """The registrations that the reader proposes together, before it awaits anything."""
+        self._folded: dict[_Item, tuple[Series, list[_Item]]] = {}
+        """The running items that stand for a series, each with the list of its write's items."""
         self._began_s = 0.0
         """When the reader began to work on its present items, for their durations."""
         self._uncounted: dict[tuple[_Operation, float], int] = {}
@@ -232,6 +240,8 @@ class ExecuteStream:
         """Cancels the items, except for those that only the delay has kept from the log."""
         reader.cancel()
         cancelled, orphans = [reader], self._method.orphans
+        for item in list(self._folded):
+            self._unfold(item)
         for item in list(self._running):
             task = item.work if isinstance(item.work, asyncio.Task) else None
             if not item.may_delay:
@@ -250,21 +260,25 @@ class ExecuteStream:
                 raise InvalidArgument("a batch cannot be parsed")
             # Too many items end the stream: one failure per item would cost the node far more than
             # the items cost the client.
-            check_count(len(batch.items), "items", count_max=BRANCHES_PER_CALL_MAX)
+            calls = calls_of(batch, self._method.limits)
             check_count(len(batch.cancelled), "cancelled", count_max=BRANCHES_PER_CALL_MAX)
-            for sequence in batch.cancelled:
-                if (item := self._by_sequence.get(sequence)) is not None:
-                    self._cancel(item)
+            if batch.cancelled:
+                self._cancel_numbers(dict.fromkeys(batch.cancelled))
             if batch.hurry:
                 self._method.hurry()
                 if shards is not None:
                     hurry_relays()
-            await self._begin_all(batch, shards)
+            await self._begin_all(calls, batch, shards)
             # Waits that end at once must count before the next batch begins more of them.
             self._has_new_task = False
             await asyncio.sleep(0)
 
-    async def _begin_all(self, batch: pb.ExecuteRequest, shards: ShardView | None) -> None:
+    async def _begin_all(
+        self,
+        calls: list[pb.ExecuteItem | Series],
+        batch: pb.ExecuteRequest,
+        shards: ShardView | None,
+    ) -> None:
         """Begins the items of one message. Writes are proposed in the order of their items."""
         method, timeout_s, refusal = self._method, 0.0, None
         try:
@@ -272,12 +286,15 @@ class ExecuteStream:
         except InvalidArgument as fault:
             refusal = method.reporter.for_client(fault, method="Execute")
         now_s, self._began_s = method.clock.monotonic_s(), time.perf_counter()
-        for message in batch.items[:]:
-            while self._weight >= self._weight_max:
-                self._propose_gathered()
-                self._room.clear()
-                await self._room.wait()
-                self._began_s = time.perf_counter()
+        calls.reverse()
+        while calls:
+            if self._weight >= self._weight_max:
+                await self._wait_for_room()
+            if isinstance(message := calls.pop(), Series):
+                await self._let_earlier_writes_begin()
+                if refusal is not None or not self._begin_series(message, shards, now_s, timeout_s):
+                    calls += map(message.item, reversed(range(len(message.sequences))))
+                continue
             operation = method.operations.get(message.WhichOneof("operation"))
             if refusal is not None or operation is None:
                 self._refuse(message.sequence, refusal or _without_operation())
@@ -285,26 +302,43 @@ class ExecuteStream:
             request = getattr(message, operation.kind)
             if shards and not shards.is_own(request):
                 operation = method.routed[operation.kind]
-            rpc = operation.rpc
-            if self._has_new_task and rpc.steps:
-                self._has_new_task = False
-                self._propose_gathered()
-                await asyncio.sleep(0)
-            deadline_s = now_s + min(message.timeout_ms / 1000 or timeout_s, rpc.duration_max_s)
-            item = self._admit(message, operation, request, deadline_s)
-            if item is None:
-                continue
-            if isinstance(rpc.steps, WaitSteps):
-                self._begin_wait(item, rpc.steps)
-            elif rpc.steps is not None and not item.blocks:
-                self._gather(item, rpc.steps, now_s)
-            else:
-                item.work = asyncio.create_task(self._perform(item))
-                self._has_new_task |= operation.kind not in {"wait_request", "check_request"}
+            if self._has_new_task and operation.rpc.steps:
+                await self._let_earlier_writes_begin()
+            item = self._admit(message, operation, request, now_s, timeout_s)
+            if item is not None:
+                self._begin(item, now_s)
         self._propose_gathered()
 
+    def _begin(self, item: _Item, now_s: float) -> None:
+        steps = item.operation.rpc.steps
+        if isinstance(steps, WaitSteps):
+            self._begin_wait(item, steps)
+        elif steps is not None and not item.blocks:
+            self._gather(item, steps, now_s)
+        else:
+            item.work = asyncio.create_task(self._perform(item))
+            self._has_new_task |= item.operation.kind not in {"wait_request", "check_request"}
+
+    async def _wait_for_room(self) -> None:
+        while self._weight >= self._weight_max:
+            self._propose_gathered()
+            self._room.clear()
+            await self._room.wait()
+        self._began_s = time.perf_counter()
+
+    async def _let_earlier_writes_begin(self) -> None:
+        self._propose_gathered()
+        if self._has_new_task:
+            self._has_new_task = False
+            await asyncio.sleep(0)
+
     def _admit(
-        self, message: pb.ExecuteItem, operation: _Operation, request: Any, deadline_s: float
+        self,
+        message: pb.ExecuteItem,
+        operation: _Operation,
+        request: Any,
+        now_s: float,
+        timeout_s: float,
     ) -> _Item | None:
         """Counts an item as running. Returns None if the stream refuses it."""
         sequence, kind, call = message.sequence, operation.kind, self._call
@@ -322,7 +356,8 @@ class ExecuteStream:
             return None
         else:
             self._blocking_weight += weight
-        deadline_s = min(deadline_s, call.deadline_s)
+        timeout_s = min(message.timeout_ms / 1000 or timeout_s, operation.rpc.duration_max_s)
+        deadline_s = min(now_s + timeout_s, call.deadline_s)
         item = _Item(call.context, deadline_s, call.id_source, sequence, call.permit)
         item.operation, item.request, item.may_delay = operation, request, may_delay
         item.weight, item.blocks, item.began_s = weight, blocks, self._began_s
@@ -368,6 +403,8 @@ class ExecuteStream:
 
     def _end_write(self, items: list[_Item], steps: WriteSteps, write: Write, _: object) -> None:
         try:
+            if items[0] in self._folded and self._end_series(items[0], steps, write):
+                return
             outcomes, respond = write.end(), steps.responder()
         except Exception as fault:  # noqa: BLE001
             for item in items:
@@ -381,6 +418,69 @@ class ExecuteStream:
                 self._cancel(item)
             else:
                 self._succeed(item, respond, item.asked, outcome.result, outcome.revision)
+
+    # Series
+
+    def _begin_series(
+        self, series: Series, shards: ShardView | None, now_s: float, timeout_s: float
+    ) -> bool:
+        """Proposes a series as one item. Returns False, without any effect, if that cannot work."""
+        message, permit = series.item(0), self._call.permit
+        operation = self._method.operations[message.WhichOneof("operation")]
+        request, steps = getattr(message, operation.kind), operation.rpc.steps
+        if not (
+            isinstance(steps, WriteSteps)
+            and series.has_valid_ids
+            and not request.HasField("await_registration")
+            and (permit is None or permit.registers_freely)
+            and (shards is None or shards.is_own(request))
+            and (item := self._admit(message, operation, request, now_s, timeout_s))
+        ):
+            return False
+        write = None
+        with suppress(RendezvousError):  # each single item gets its error
+            item.asked = steps.read(request, item)
+            ids = series.request_ids, series.branch_ids
+            write = steps.begin_series(item.asked, *ids, item.deadline_s)
+        if write is None:
+            self._forget(item)
+            return False
+        item.work, item.place, items = write, 0, [item]
+        self._reweigh(item, len(series.branch_ids))
+        self._folded[item] = series, items
+        write.answer.add_done_callback(partial(self._end_write, items, steps, write))
+        return True
+
+    def _end_series(self, item: _Item, steps: WriteSteps, write: Write) -> bool:
+        """Gives all calls one result. If they need single ones, unfolds them and returns False."""
+        if (outcome := write.end_if_all_new()) is None:
+            self._unfold(item)
+            return False
+        series, _ = self._folded.pop(item)
+        result = self._open_results().add(sequence=item.sequence, series=series.sequences)
+        steps.responder()(getattr(result, item.operation.kind), item.asked, *outcome)
+        self._forget(item)
+        self._finish(result, item.weight)
+        _count(item.operation, item.began_s, "OK", write.count)
+        return True
+
+    def _unfold(self, first: _Item) -> None:
+        """Gives each call of a running series an item, as if it had arrived as one."""
+        series, items = self._folded.pop(first)
+        operation, steps = first.operation, cast("WriteSteps", first.operation.rpc.steps)
+        self._reweigh(first, _weight_of(operation.kind, first.request))
+        for place in range(1, len(series.sequences)):
+            message = series.item(place)
+            request = getattr(message, operation.kind)
+            # It does not block, so the stream admits it. The write already has its deadline.
+            item = cast("_Item", self._admit(message, operation, request, math.inf, math.inf))
+            item.work, item.place, item.began_s = first.work, place, first.began_s
+            item.asked = steps.read(request, item)
+            items.append(item)
+
+    def _reweigh(self, item: _Item, weight: int) -> None:
+        self._weight += weight - item.weight
+        item.weight = weight
 
     # Waits
 
@@ -448,6 +548,14 @@ class ExecuteStream:
             _count(item.operation, item.began_s, status_of(error).name)
             self._refuse(item.sequence, error, item.request, item.weight or 1)
 
+    def _cancel_numbers(self, sequences: dict[int, None]) -> None:
+        for first, (series, _) in list(self._folded.items()):
+            if not sequences.keys().isdisjoint(series.sequences):
+                self._unfold(first)
+        for sequence in sequences:
+            if (item := self._by_sequence.get(sequence)) is not None:
+                self._cancel(item)
+
     def _cancel(self, item: _Item) -> None:
         """Ends an item without a result, unless it has ended."""
         if item not in self._running:
@@ -496,6 +604,7 @@ class ExecuteStream:
     async def _send_finished(self) -> None:
         finished, self._finished = self._finished, []
         for results in finished:
+            results.response.takes_series = True
             results.response.delay_ms = round(self._method.delay_s() * 1000)
             shard_map = shards.map_for_clients() if (shards := self._method.shards) else None
             if shard_map is not None and shard_map.version != self._map_version:

@@ -17,10 +17,13 @@ from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.rpcs import Call, WriteSteps
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from rendezvous_raft.core.results import BranchesRegistered
     from rendezvous_raft.node.calls import BranchRegistration, UnannouncedName
     from rendezvous_raft.node.node import Node
-    from rendezvous_raft.types import Revision
+    from rendezvous_raft.node.writes import Write
+    from rendezvous_raft.types import BranchId, RequestId, Revision
 
 ResponseT = TypeVar("ResponseT", pb.RegisterBranchResponse, pb.RegisterBranchesResponse)
 _names_of = attrgetter("service", "regions", "monitored")
@@ -37,7 +40,9 @@ class Registrations:
     def steps(self) -> tuple[WriteSteps, WriteSteps]:
         """Returns the steps of `RegisterBranch`, and those of `RegisterBranches`."""
         node = self._node
-        one = WriteSteps(self.read_one, node.begin_registrations, lambda: Responses(node).fill)
+        one = WriteSteps(
+            self.read_one, node.begin_registrations, lambda: Responses(node).fill, self.begin_series
+        )
         return one, replace(one, read=self.read_several)
 
     def read_one(self, request: pb.RegisterBranchRequest, call: Call) -> BranchRegistration:
@@ -59,6 +64,23 @@ class Registrations:
             may_delay=call.may_delay,
             caller=writer_of(call),
         )
+
+    def begin_series(
+        self,
+        first: BranchRegistration,
+        request_ids: Sequence[RequestId],
+        branch_ids: Sequence[BranchId],
+        deadline_s: float,
+    ) -> Write | None:
+        """Proposes a series, unless the response to one of its calls must report a wrong clock."""
+        now_ms = self._node.clock.wall_ms()
+        for branch_id in {
+            one[_TIME_IN_ID]: one for one in branch_ids[:: len(first.branches)]
+        }.values():
+            _, written_ms = split_branch_id(branch_id)
+            if written_ms and abs(now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
+                return None
+        return self._node.registrations.begin_series(first, request_ids, branch_ids, deadline_s)
 
 
 class Responses:

@@ -65,6 +65,9 @@ class WriteSteps:
     responder: Callable[[], Callable[[Any, Any, Any, Revision], object]]
     """Returns a function that fills a response from what was asked for, the result and its
     revision. Use the function before any `await`."""
+    begin_series: Callable[[Any, Sequence[Any], Sequence[Any], float], Write | None]
+    """Takes what the first call of a series asks for, all request ids, all branch ids and the
+    deadline. Returns None or raises if the calls must be single items."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -655,6 +655,7 @@ class ExecuteItem(_message.Message):
     CHECK_REQUEST_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     MAY_DELAY_FIELD_NUMBER: _builtins.int
+    SERIES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number chosen by the client. The result has the same number."""
     timeout_ms: _builtins.int
@@ -692,6 +693,13 @@ class ExecuteItem(_message.Message):
     def check_request(self) -> Global___CheckRequestRequest:
         """See the RPC with this name."""
 
+    @_builtins.property
+    def series(self) -> Global___ExecuteSeries:
+        """Makes this item stand for several calls of `register_branch` or `register_branches`, which
+        differ only in their numbers and ids. Send it only after a response of the same stream has had
+        `takes_series`.
+        """
+
     def __init__(
         self,
         *,
@@ -705,16 +713,56 @@ class ExecuteItem(_message.Message):
         check_request: Global___CheckRequestRequest | None = ...,
         timeout_ms: _builtins.int = ...,
         may_delay: _builtins.bool = ...,
+        series: Global___ExecuteSeries | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "operation", b"operation", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "wait_request", b"wait_request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "operation", b"operation", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "series", b"series", "wait_request", b"wait_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "may_delay", b"may_delay", "operation", b"operation", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "sequence", b"sequence", "timeout_ms", b"timeout_ms", "wait_request", b"wait_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "may_delay", b"may_delay", "operation", b"operation", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "sequence", b"sequence", "series", b"series", "timeout_ms", b"timeout_ms", "wait_request", b"wait_request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["register_request", "register_branch", "register_branches", "close_branch", "close_branches", "wait_request", "check_request"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
 Global___ExecuteItem: _TypeAlias = ExecuteItem  # noqa: Y015
+
+@_typing.final
+class ExecuteSeries(_message.Message):
+    """The numbers and ids of several registrations, which replace those of their item. The limits of a
+    batch apply as if each call were an item. Lists whose lengths do not match end the stream with
+    INVALID_ARGUMENT.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQUENCES_FIELD_NUMBER: _builtins.int
+    REQUEST_IDS_FIELD_NUMBER: _builtins.int
+    BRANCH_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The number of each call."""
+
+    @_builtins.property
+    def request_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The request of each call."""
+
+    @_builtins.property
+    def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The branches of each call in turn."""
+
+    def __init__(
+        self,
+        *,
+        sequences: _abc.Iterable[_builtins.int] | None = ...,
+        request_ids: _abc.Iterable[_builtins.str] | None = ...,
+        branch_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "request_ids", b"request_ids", "sequences", b"sequences"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecuteSeries: _TypeAlias = ExecuteSeries  # noqa: Y015
 
 @_typing.final
 class ExecuteRequest(_message.Message):
@@ -771,6 +819,7 @@ class ExecuteResult(_message.Message):
     CLOSE_BRANCHES_FIELD_NUMBER: _builtins.int
     WAIT_REQUEST_FIELD_NUMBER: _builtins.int
     CHECK_REQUEST_FIELD_NUMBER: _builtins.int
+    SERIES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of the call, as chosen by the client."""
     @_builtins.property
@@ -805,6 +854,13 @@ class ExecuteResult(_message.Message):
     def check_request(self) -> Global___CheckRequestResponse:
         """See the RPC with this name."""
 
+    @_builtins.property
+    def series(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of all calls that share this result, beginning with `sequence`; empty if only one
+        does. Each call has registered its own ids, at the revision after that of the previous call.
+        Only the calls of a series share a result, and they may also get single results.
+        """
+
     def __init__(
         self,
         *,
@@ -817,10 +873,11 @@ class ExecuteResult(_message.Message):
         close_branches: Global___CloseBranchesResponse | None = ...,
         wait_request: Global___WaitRequestResponse | None = ...,
         check_request: Global___CheckRequestResponse | None = ...,
+        series: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "failure", b"failure", "outcome", b"outcome", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "wait_request", b"wait_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "failure", b"failure", "outcome", b"outcome", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "sequence", b"sequence", "wait_request", b"wait_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_request", b"check_request", "close_branch", b"close_branch", "close_branches", b"close_branches", "failure", b"failure", "outcome", b"outcome", "register_branch", b"register_branch", "register_branches", b"register_branches", "register_request", b"register_request", "sequence", b"sequence", "series", b"series", "wait_request", b"wait_request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["failure", "register_request", "register_branch", "register_branches", "close_branch", "close_branches", "wait_request", "check_request"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
@@ -837,10 +894,13 @@ class ExecuteResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
     SHARD_MAP_FIELD_NUMBER: _builtins.int
+    TAKES_SERIES_FIELD_NUMBER: _builtins.int
     delay_ms: _builtins.int
     """How long the node delays writes with `may_delay` at present, in milliseconds. The client may
     gather its own for half as long.
     """
+    takes_series: _builtins.bool
+    """True if the node understands `ExecuteItem.series`."""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExecuteResult]:
         """The results, in any order."""
@@ -855,10 +915,11 @@ class ExecuteResponse(_message.Message):
         results: _abc.Iterable[Global___ExecuteResult] | None = ...,
         delay_ms: _builtins.int = ...,
         shard_map: _types_pb2.ShardMap | None = ...,
+        takes_series: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shard_map", b"shard_map"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms", "results", b"results", "shard_map", b"shard_map"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms", "results", b"results", "shard_map", b"shard_map", "takes_series", b"takes_series"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
