@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import astuple, dataclass
 from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -28,7 +28,7 @@ from rendezvous_raft.client.checks import check_names, check_revision, checked_i
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InternalError, LimitExceeded
 from rendezvous_raft.protocol.ids import IdFactory
-from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX, LOCATOR_BYTES_MAX
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,
@@ -132,19 +132,15 @@ class Draft:
     is_single: bool
     """Whether the method is `RegisterBranch`."""
 
-    def message(self) -> pb.RegisterBranchRequest | pb.RegisterBranchesRequest:
+    def message(self) -> Message:
         """Builds the request."""
         kind = pb.RegisterBranchRequest if self.is_single else pb.RegisterBranchesRequest
-        request = kind(request_id=self.request_id)
+        request: Any = kind(request_id=self.request_id)
         for branch_id, shape in zip(self.branch_ids, self.shapes, strict=True):
-            branch = (
-                request.branch
-                if isinstance(request, pb.RegisterBranchRequest)
-                else request.branches.add()
-            )
+            branch = request.branch if self.is_single else request.branches.add()
             branch.MergeFromString(shape)
             branch.branch_id = branch_id
-        return request
+        return cast("Message", request)
 
     def result(self, first: Registered, place: int) -> Registered:
         """Returns the result of this call from that of the first one in its series."""
@@ -166,16 +162,23 @@ def draft_of(
     """Drafts a registration from the `fields_of` its branches. Chooses missing ids and zones."""
     branch_ids, shapes = [], []
     for service, regions, given, tag, zone, parent, monitored, locator in specs:
-        branch_ids.append(
-            ids.branch_id(service) if given is None else checked_id("branch_id", given)
-        )
-        in_zone = (session and session.zone) if zone is None else zone
+        branch_id = ids.branch_id(service) if given is None else checked_id("branch_id", given)
+        branch_ids.append(branch_id if type(branch_id) is str else _as_text(branch_id))
         names = () if regions is None else tuple(check_names("regions", regions))
-        shapes.append(_shape(service, names, None, tag, in_zone, parent, monitored, locator or b""))
+        in_zone = ((session and session.zone) if zone is None else zone) or ""
+        fields = service or "", names, None, tag or "", in_zone, parent or "", monitored
+        may_cache = type(locator) is bytes and len(locator) <= LOCATOR_BYTES_MAX
+        shapes.append((_shape if may_cache else _shape.__wrapped__)(*fields, locator or b""))
+    request_id = request_id if type(request_id) is str else _as_text(request_id)
     return Draft(request_id, tuple(branch_ids), tuple(shapes), is_single)
 
 
-@lru_cache(maxsize=128)
+def _as_text(given_id: str) -> str:
+    """Converts an id as protobuf does, which also accepts bytes and subclasses of `str`."""
+    return pb.BranchSpec(branch_id=given_id).branch_id
+
+
+@lru_cache(maxsize=128, typed=True)
 def _shape(*fields: Any) -> bytes:
     return pb.BranchSpec(**dict(zip(_SPEC_FIELDS, fields, strict=True))).SerializeToString()
 
@@ -230,13 +233,8 @@ def check_size(request: Message | Draft) -> int:
         LimitExceeded: The message is too large. The error names its largest field.
     """
     if isinstance(request, Draft):
-        try:
-            ids = request.request_id + "".join(request.branch_ids)
-            size_bytes = (
-                len(ids.encode()) + sum(map(len, request.shapes)) + 16 * len(request.shapes)
-            )
-        except (TypeError, ValueError):  # The caller must get protobuf's verdict on these ids.
-            size_bytes = REQUEST_BYTES_MAX
+        ids = (request.request_id + "".join(request.branch_ids)).encode()
+        size_bytes = len(ids) + sum(map(len, request.shapes)) + 16 * len(request.shapes)  # at most
         return size_bytes if size_bytes < REQUEST_BYTES_MAX else check_size(request.message())
     size_bytes = request.ByteSize()
     if size_bytes <= REQUEST_BYTES_MAX:

@@ -3,6 +3,7 @@
 Threads and event loops put their calls into one queue. A thread of gRPC takes all that has gathered
 there as one batch, so a single call leaves at once, and batches grow with the load. A second thread
 hands the results over, which arrive in any order. One timer ends the calls that get none.
+Registrations that differ only in their ids travel as one item, a series, if the node allows that.
 
 When the stream breaks, the writes on it may or may not have happened. They fail with
 `Disconnected`, and the client sends them again with the same ids. Calls that were not sent yet fail
@@ -468,7 +469,7 @@ class Pipeline:
         with self._lock:
             stream.has_answered, stream.takes_series = True, response.takes_series
             for result in response.results:
-                kind, first = result.WhichOneof("outcome"), None
+                kind, first = result.WhichOneof("outcome") or "", None
                 series = result.series[:] if kind in _REGISTRATIONS else ()
                 for place, sequence in enumerate(series or (result.sequence,)):
                     if (item := stream.in_flight.get(sequence)) is None:
@@ -540,7 +541,7 @@ def _in_series(items: list[AnyItem]) -> Iterator[Sequence[AnyItem]]:
 
     A registration overtakes only reads, and the registrations of other requests.
     """
-    groups: list[list[AnyItem]] = []
+    group_of: dict[AnyItem, list[AnyItem]] = {}
     joinable: dict[object, list[AnyItem]] = {}
     request_ids: set[str] = set()
     for item in items:
@@ -550,15 +551,16 @@ def _in_series(items: list[AnyItem]) -> Iterator[Sequence[AnyItem]]:
             group = joinable.get(key := (draft.shapes, draft.is_single, item.may_delay))
             spread_s = DEADLINE_SPREAD * (item.deadline - item.started_at)
             if group is None or not 0 <= item.deadline - group[0].deadline <= spread_s:
-                groups.append(group := [])
-                joinable[key] = group
+                group = joinable[key] = []
             group.append(item)
-        else:
-            groups.append([item])
-            if item.is_write:
-                joinable.clear()
-    for group in groups:
-        yield from [group] if len(group) >= SERIES_CALLS_MIN else zip(group)
+            group_of[item] = group
+        elif item.is_write:
+            joinable.clear()
+    for item in items:
+        if len(series := group_of.get(item, [])) < SERIES_CALLS_MIN:
+            yield (item,)
+        elif item is series[0]:
+            yield series
 
 
 def _filled(batch: pb.ExecuteRequest, groups: Iterable[Sequence[AnyItem]]) -> pb.ExecuteRequest:

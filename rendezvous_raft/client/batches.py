@@ -223,9 +223,8 @@ class _Sending(Generic[BranchT]):
             return False
         call.report_end(None)
         call.answered(self._attempt)
-        call.session = self._branches[
-            0
-        ].session  # only now: a failure must not withdraw the branches
+        # Not earlier, because a call that fails withdraws its branches from its session.
+        call.session = self._branches[0].session
         with suppress(UnknownName):  # The branch is registered, and its readers get the error.
             client._mistakes.check(call.succeed(answer))
         return True

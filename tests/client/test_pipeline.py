@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import math
 import queue
 import time
@@ -12,7 +13,7 @@ import grpc
 import pytest
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _calls, _messages, _pipeline, background
+from rendezvous_raft.client import BranchSpec, _calls, _messages, _pipeline, background
 from rendezvous_raft.client._pipeline import Item, Pipeline
 from rendezvous_raft.client._policy import Attempt
 from rendezvous_raft.errors import (
@@ -23,6 +24,7 @@ from rendezvous_raft.errors import (
     PermissionDenied,
     Unavailable,
 )
+from rendezvous_raft.protocol.ids import IdFactory
 
 PATIENCE_S = 30
 WRITE = (_messages.CLOSE_BRANCH, pb.CloseBranchRequest(close=pb.CloseSpec(branch_id="b")))
@@ -129,6 +131,86 @@ def test_calls_gather_while_the_sender_is_busy_and_end_in_any_order(rig):
     assert all(answer_of(item).closed for item in (*first, others[0], others[2]))
     with pytest.raises(BranchNotFound):
         answer_of(others[1])
+
+
+def register(rig, request_id, service="post", **options):
+    spec = _messages.fields_of(BranchSpec(service, branch_id=f"{service}-{request_id}"))
+    draft = _messages.draft_of(request_id, [spec], None, IdFactory(), is_single=True)
+    return rig.start(kind=(_messages.REGISTER_BRANCH, draft), **{"timeout_s": 1e4, **options})[0]
+
+
+def greet(rig, *, takes_series=True):
+    """Lets the node answer call 1."""
+    (item,) = rig.start(timeout_s=1e4)
+    rig.stream.take()
+    results = [{"sequence": 1, "close_branch": {}}]
+    rig.stream.responses.put(pb.ExecuteResponse(results=results, takes_series=takes_series))
+    answer_of(item)
+
+
+def groups(rig):
+    return [one.series.sequences[:] or one.sequence for one in next(rig.stream.batches).items]
+
+
+@pytest.mark.parametrize(
+    ("takes_series", "expected"), [(True, [[2, 4, 6, 8], [3, 5, 7, 9]]), (False, [*range(2, 10)])]
+)
+def test_similar_registrations_form_a_series_if_the_node_allows_it(rig, takes_series, expected):
+    greet(rig, takes_series=takes_series)
+    for number in range(8):
+        register(rig, f"r{number}", ("post", "like")[number % 2])
+    assert groups(rig) == expected
+
+
+@pytest.mark.parametrize(
+    "between",
+    [
+        Rig.start,
+        lambda rig: register(rig, "last", "like"),
+        lambda rig: register(rig, "r", timeout_s=50),
+    ],
+    ids=["a close", "its own request", "another timeout"],
+)
+def test_a_registration_joins_no_series_across(rig, between):
+    greet(rig)
+    for name in "abcd":
+        register(rig, name)
+    between(rig)
+    register(rig, "last")
+    assert groups(rig) == [[2, 3, 4, 5], 6, 7]
+
+
+def test_each_call_of_a_series_gets_its_ids_and_revision_although_the_first_has_left(rig):
+    greet(rig)
+    first, *others = (register(rig, name) for name in "abcd")
+    (sequences,) = groups(rig)
+    first.cancel()
+    shared = {"request_id": "a", "branch_id": "post-a", "revision": 70}
+    rig.stream.answer(2, series=sequences, register_branch=shared)
+    found = [(one.request_id, one.branch_id, one.revision) for one in map(answer_of, others)]
+    assert found == [("b", "post-b", 71), ("c", "post-c", 72), ("d", "post-d", 73)]
+
+
+@pytest.mark.parametrize("request_id", [7, "\ud800"])
+def test_an_id_that_no_message_can_hold_fails_in_its_caller(rig, request_id):
+    with pytest.raises((TypeError, ValueError)):
+        register(rig, request_id)
+    assert not rig.streams
+
+
+@pytest.mark.parametrize("given", ["a", b"a", enum.Enum("Ids", {"A": "a"}, type=str).A])
+def test_a_draft_has_the_ids_and_empty_fields_of_its_message(given):
+    spec = _messages.fields_of(BranchSpec("post", None, given, tag=False, locator=None))
+    draft = _messages.draft_of(given, [spec], None, IdFactory(), is_single=True)
+    assert repr((draft.request_id, *draft.branch_ids)) == "('a', 'a')"
+    assert draft.message().branch == pb.BranchSpec(branch_id="a", service="post", monitored=True)
+
+
+def test_registrations_that_form_no_series_keep_their_order(rig):
+    greet(rig)
+    for name, service in zip("abc", ("post", "like", "post"), strict=True):
+        register(rig, name, service)
+    assert groups(rig) == [2, 3, 4]
 
 
 def test_each_call_has_its_timeout_and_the_batch_the_longest(rig):

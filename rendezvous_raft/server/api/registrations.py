@@ -74,9 +74,7 @@ class Registrations:
     ) -> Write | None:
         """Proposes a series, unless the response to one of its calls must report a wrong clock."""
         now_ms = self._node.clock.wall_ms()
-        for branch_id in {
-            one[_TIME_IN_ID]: one for one in branch_ids[:: len(first.branches)]
-        }.values():
+        for branch_id in branch_ids[:: len(first.branches)]:
             _, written_ms = split_branch_id(branch_id)
             if written_ms and abs(now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
                 return None

@@ -13,6 +13,7 @@ from test_close_rights import parked
 
 from rendezvous_raft import InvalidArgument, PermissionDenied
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.core.commands import BATCHES_VERSION
 from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.server.access import audit, control, quotas
 from rendezvous_raft.server.access.quotas import Quota, Quotas
@@ -164,6 +165,31 @@ async def test_the_rate_counts_the_items_of_each_identity(secured):
         assert (await refusal_of(call(b""))).code() is grpc.StatusCode.UNAVAILABLE
     await secured.stub("client-2").RegisterRequest(pb.RegisterRequestRequest())
     assert len(secured.state.requests) == 2
+
+
+@pytest.mark.parametrize(
+    ("caller", "settings", "codes"),
+    [
+        ("client", {}, {""}),
+        ("client", {"quota_calls_per_s": 2}, {"", "overloaded"}),
+        ("monitor", {}, {"permission"}),
+    ],
+)
+async def test_roles_and_rates_apply_to_each_call_of_a_series(secured, caller, settings, codes):
+    await secured.start(**settings)
+    await until(lambda: secured.state.version >= BATCHES_VERSION)
+    ids = [f"id{number}" for number in range(200)]
+    series = pb.ExecuteSeries(sequences=range(200), request_ids=ids, branch_ids=ids)
+    item = pb.ExecuteItem(register_branch={"branch": {"service": "posts"}}, series=series)
+    stream = secured.stub(caller).Execute(iter([pb.ExecuteRequest(items=[item])]))
+    found = [
+        result.failure.code
+        async for answer in stream
+        for result in answer.results
+        for _ in result.series or [result.sequence]
+    ]
+    assert (len(found), set(found)) == (200, codes)
+    assert sum(bool(one.writer) for one in secured.state.branches.values()) == found.count("")
 
 
 async def test_waits_and_subscriptions_count_while_they_last(secured):

@@ -1,0 +1,96 @@
+"""An `Execute` stream to a node with a real engine, without gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from types import SimpleNamespace
+
+import structlog
+from node_bench import Book
+
+from chaos.benches.fake_clock import LoopClock
+from chaos.benches.virtual_time import advance, settle
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.node.node import Node
+from rendezvous_raft.node.system import RandomIds
+from rendezvous_raft.observability.metrics import MetricsRegistry, ServerMetrics
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.membership import MemberConfig
+from rendezvous_raft.replication.codec import decode_command
+from rendezvous_raft.replication.local import LocalReplicator
+from rendezvous_raft.replication.store import STORE
+from rendezvous_raft.server.api.drain import DrainSignal
+from rendezvous_raft.server.api.failures import FailureReporter
+from rendezvous_raft.server.api.metadata_service import rpcs
+from rendezvous_raft.server.api.rpcs import Call
+
+
+class Stream:
+    """A stream to a node whose engine keeps all proposals in its queue until `commit`."""
+
+    def __init__(self, version, **settings):
+        limits, clock, ids = NodeLimits(**settings), LoopClock(), RandomIds()
+        member = MemberConfig("n1", "eu", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
+        self.engine = LocalReplicator(member, machine=STORE, limits=limits, clock=clock)
+        self.engine.state.state.version = self.version = version
+        self.book, self.registry, self.results = Book(), MetricsRegistry(), {}
+        self.node = Node(
+            name="n1",
+            region="eu",
+            replicator=self.engine,
+            clock=clock,
+            ids=ids,
+            limits=limits,
+            observer=self.book,
+        )
+        self._batches = asyncio.Queue()
+        methods = rpcs(
+            self.node,
+            reporter=FailureReporter(status=self.node.status, logger=structlog.get_logger()),
+            drain=DrainSignal(),
+            metrics=ServerMetrics(self.registry, version="1", python="3"),
+        )
+        call = Call(SimpleNamespace(write=self._write, invocation_metadata=tuple), math.inf, ids)
+        self.serving = asyncio.create_task(methods["Execute"].method(self._read(), call))
+
+    async def _read(self):
+        while True:
+            yield await self._batches.get()
+
+    async def _write(self, response):
+        self.results |= {result.sequence: result for result in response.results}
+
+    async def send(self, *items, **fields):
+        self._batches.put_nowait(pb.ExecuteRequest(items=items, **fields))
+        await settle()
+
+    async def commit(self):
+        await self.engine.open()
+        await advance(0.2)
+
+    async def end(self):
+        self.serving.cancel()
+        await asyncio.gather(self.serving, return_exceptions=True)
+
+    @property
+    def queued(self):
+        return [proposal.weight for proposal in self.engine._commits._waiting]
+
+    @property
+    def kinds(self):
+        encoded = [one for waiting in self.engine._commits._waiting for one in waiting.encoded]
+        return [type(decode_command(one)).__name__ for one in encoded]
+
+    @property
+    def registered(self):
+        return [int(branch_id[1:]) for branch_id in self.engine.state.state.branches]
+
+    @property
+    def codes(self):
+        return {sequence: result.failure.code for sequence, result in self.results.items()}
+
+    def handled(self, method, code):
+        labels = {"grpc_service": "rendezvous.v1.MetadataService", "grpc_method": method}
+        name = "rendezvous_grpc_server_handled_total"
+        return self.registry._registry.get_sample_value(name, {**labels, "grpc_code": code})
