@@ -727,9 +727,10 @@ Global___ExecuteItem: _TypeAlias = ExecuteItem  # noqa: Y015
 
 @_typing.final
 class ExecuteSeries(_message.Message):
-    """The numbers and ids of several registrations, which replace those of their item. The limits of a
-    batch apply as if each call were an item. Lists whose lengths do not match end the stream with
-    INVALID_ARGUMENT.
+    """The numbers and ids of one or more registrations. Each call is a copy of the item in which only
+    `sequence`, `request_id` and every `branch_id` are replaced. Empty ids, cancellation and the
+    limits of a batch work as if each call were an item. The stream ends with INVALID_ARGUMENT if the
+    lists are empty, their lengths do not match, or the item registers no branches.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -747,7 +748,7 @@ class ExecuteSeries(_message.Message):
 
     @_builtins.property
     def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The branches of each call in turn."""
+        """For each call in turn, one id for each branch of the item."""
 
     def __init__(
         self,
@@ -857,8 +858,9 @@ class ExecuteResult(_message.Message):
     @_builtins.property
     def series(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of all calls that share this result, beginning with `sequence`; empty if only one
-        does. Each call has registered its own ids, at the revision after that of the previous call.
-        Only the calls of a series share a result, and they may also get single results.
+        does. The response has the ids and the revision of the first call. Each further call has
+        registered its own ids at the next revision. Only the calls of a series share a result. One
+        series may get several shared results, and single ones.
         """
 
     def __init__(
