@@ -747,6 +747,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     def _idle(self) -> None:
         """Does what is not urgent, at the end of each turn."""
         self._snapshots.take_if_due()
+        self._gatekeeper.review_unseated(self._links.refuse)
         if self._preference is not None:
             self._preference.look(self._raft, self._transfer)
         if self._clock.monotonic_s() >= self._epoch_due_s:

@@ -70,6 +70,9 @@ class Gatekeeper:
         self._call = call
         self._heard_at = 0
         """The position of the last change of the epochs that were heard."""
+        self._unseated: list[NodeName] = []
+        """The members that were connected without a seat at the last review."""
+        self._review_due_s = 0.0
 
     @property
     def _identity(self) -> int:
@@ -162,6 +165,27 @@ class Gatekeeper:
                 raise FrameError(f"{peer.weakness}; correct its settings and restart it")
             self._raft.asked_to_join(NodeName(peer.name), peer.birth.incarnation, peer.address)
 
+    def review_unseated(self, refuse: Callable[[NodeName, str], None]) -> None:
+        """Ends the connections of added members whose directories get no seat. Call it often.
+
+        A removed member may stay connected until an operator adds it again. If its log does not
+        name the leader, only a follower can ask for its seat, and a follower asks only when it is
+        greeted. So the member has to connect again, and also whenever that request was lost.
+        """
+        raft = self._raft
+        if raft.clock() < self._review_due_s:
+            return
+        self._review_due_s = raft.clock() + raft.timers.election_max_s
+        earlier, self._unseated = self._unseated, []
+        if not self._identity or raft.leader is None or raft.lag.catching_up:
+            return
+        for member in raft.membership.members:
+            is_added = not member.incarnation and member.standing is not Standing.VOTER
+            if is_added and member.name in raft.directories and member.name != raft.leader:
+                self._unseated.append(member.name)
+                if member.name in earlier:
+                    refuse(member.name, f"{member.name} has no seat yet, and must connect again")
+
     # Members
 
     def _is_of_this_cluster(self, peer: Greeting) -> bool:
@@ -190,14 +214,18 @@ class Gatekeeper:
         """Raises `FrameError` unless a caller holds a seat, or shows that it has the log."""
         number = caller.birth.incarnation
         member = self._raft.membership.find(caller.name)
+        has_log = caller.seat == self._store.metadata.birth.incarnation
         if member is not None and member.incarnation != number:
-            if member.incarnation and self._raft.hears_seat_of(member):
+            # A current leader holds its seat, whatever the log of this node says. The connection
+            # of the earlier directory may be half-open.
+            leads = has_log and caller.leader_term >= self._raft.term > 0
+            if member.incarnation and self._raft.hears_seat_of(member) and not leads:
                 raise FrameError(f"another data directory holds the seat of {caller.name}")
             if member.incarnation or member.standing is not Standing.VOTER:
                 self._let_leader_know(caller)
         if member is not None and member.incarnation in (0, number):
             return
-        if self._identity and caller.seat != self._store.metadata.birth.incarnation:
+        if self._identity and not has_log:
             raise FrameError(
                 f"{caller.name} is not a member that {self._member.name} knows, and does not know"
                 " its data directory"
