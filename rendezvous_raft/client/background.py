@@ -67,11 +67,6 @@ class Scheduler:
             inbox = self._inboxes.setdefault(pid, new)
         return inbox
 
-    @property
-    def is_current(self) -> bool:
-        """Whether the caller runs in this thread."""
-        return threading.current_thread().name == self._name
-
     def call_at(self, when_s: float, function: Callable[..., object], *arguments: object) -> None:
         """Calls a function at a monotonic time. Never blocks."""
         self.start().put((when_s, next(self._numbers), function, arguments))
@@ -105,7 +100,7 @@ def _call(function: Callable[..., object], arguments: tuple[object, ...]) -> Non
 thread = Scheduler("rendezvous-background")
 """Sends registrations, and takes their answers."""
 gathering: set[Any] = set()
-"""The `Batches` whose next batch is not due yet."""
+"""The `StreamBatches` whose next batch is not due yet."""
 node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
 pending: dict[object, object] = {}
@@ -114,6 +109,11 @@ failing_since: dict[object, float] = {}
 """The clients whose pending registrations have only failed since some monotonic time."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
+
+
+def is_current() -> bool:
+    """Returns whether the caller runs in the background, where it holds up no application."""
+    return threading.current_thread().name in {"rendezvous-background", "rendezvous-worker"}
 
 
 def start_now() -> None:

@@ -1,9 +1,8 @@
-"""Hands the registrations that nobody waits for to the stream of a client, in batches.
+"""The queue through which all branches of writes reach their client, in batches.
 
-A writer only appends a record to a queue. One timer for the whole batch makes the background thread
-turn the records into calls, one for each request, and put them on the stream. The same thread takes
-the answers and ends the records. A call that fails follows the retry policy like any other, with
-a timer in place of a pause. So a registration has no thread, coroutine, future or result.
+A writer only appends a record to the queue. The requests take turns, and each sends what has
+gathered for it with one call. `StreamBatches` puts these calls on the stream, so a registration has
+no thread, coroutine, future or result. `ThreadBatches` serves the calls that have to block.
 
 During an outage the queue grows, and the writers notice nothing.
 """
@@ -13,9 +12,11 @@ from __future__ import annotations
 
 import math
 import os
+import threading
 import time
-from collections import deque
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -43,6 +44,8 @@ REGISTRATION_S = 60.0
 """How long the client tries to register a branch."""
 CALLS_MAX = 900
 """Calls of one client that are in progress, except those for which a writer waits."""
+THREADS_MAX = 32
+"""Workers of one queue, except those for which a writer waits."""
 QUEUED_MAX = 100_000
 """Branches of one client that wait for a call."""
 BRANCHES_MAX = 128
@@ -58,55 +61,164 @@ class Branch(Protocol):
     variables: Context
     """The context variables of the writer, for hooks, interceptors and logs."""
 
-    def end(self) -> None:
-        """Notes that the branch is registered."""
-
 
 BranchT = TypeVar("BranchT", bound=Branch)
 
 
-class Batches(Generic[BranchT]):
-    """The registrations of one client. Thread-safe. No method blocks.
+class Batches(ABC, Generic[BranchT]):
+    """The branches of one client that wait for a call. Thread-safe. `add` never waits for a node.
 
-    Only the background thread takes branches from the queue and counts the calls, so it has no
-    lock. It refers to the client only through the branches, and does not keep an idle one alive.
+    It refers to the client only through the branches, and does not keep an idle one alive.
 
     Args:
-        fail: Ends branches that were not registered.
+        end: Gets the branches whose call is over, and the error if it has failed.
     """
 
-    def __init__(self, fail: Callable[[list[BranchT], Exception], None]) -> None:
-        self._fail = fail
+    def __init__(self, end: Callable[[list[BranchT], BaseException | None], None]) -> None:
+        self._end = end
+        self._new: deque[BranchT] = deque()
+        """Writers append here without a lock. One thread at a time may use the other fields."""
+        self._waiting: OrderedDict[Session, list[BranchT]] = OrderedDict()
+        self._waiting_count = 0
+        self._alone: set[BranchT] = set()
+
+    def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
+        """Sends a branch with the next batch, or at once if its writer waits for the answer."""
+        if is_urgent or len(self._new) + self._waiting_count < QUEUED_MAX:
+            self._accept(branch, is_urgent=is_urgent)
+        else:
+            self._end([branch], Overloaded(f"not sent: {QUEUED_MAX} other calls are in progress"))
+
+    @abstractmethod
+    def _accept(self, branch: BranchT, *, is_urgent: bool) -> None: ...
+
+    def _sort(self) -> None:
+        for _ in range(len(self._new)):
+            branch = self._new.popleft()
+            self._waiting.setdefault(branch.session, []).append(branch)
+            self._waiting_count += 1
+
+    def _take(self, busy: Container[Session] = ()) -> list[BranchT]:
+        """Removes the branches for one call of the first request that is not busy."""
+        for session in self._waiting:
+            if session not in busy:
+                branches = self._waiting.pop(session)
+                count = 1 if branches[0] in self._alone else BRANCHES_MAX
+                if len(branches) > count:
+                    branches, self._waiting[session] = branches[:count], branches[count:]
+                self._alone.discard(branches[0])
+                self._waiting_count -= len(branches)
+                return branches
+        return []
+
+    def _split(self, branches: list[BranchT], error: Exception | None) -> bool:
+        """Queues each branch alone if the node may have refused only one. Returns True if so."""
+        if len(branches) == 1 or not isinstance(error, RendezvousError) or error.retryable:
+            return False
+        self._waiting.setdefault(branches[0].session, [])[:0] = branches
+        self._waiting_count += len(branches)
+        self._alone.update(branches)
+        return True
+
+
+class ThreadBatches(Batches[BranchT]):
+    """Makes the calls in a few threads. A request occupies one of them however much it writes.
+
+    Args:
+        call: Sends branches of one request within a timeout. None: that of the client.
+        end: See `Batches`.
+    """
+
+    def __init__(
+        self,
+        call: Callable[[list[BranchT], float | None], None],
+        end: Callable[[list[BranchT], BaseException | None], None],
+    ) -> None:
+        super().__init__(end)
+        self._call = call
+        # Reentrant: the garbage collector may roll back a transaction while this thread has it.
+        self._lock = threading.RLock()
+        self._busy: set[Session] = set()
+        self._workers = 0
+
+    def _accept(self, branch: BranchT, *, is_urgent: bool) -> None:
+        if is_urgent:
+            if error := _start_worker(branch.client, partial(self._send, [branch], None)):
+                self._end([branch], error)
+            return
+        with self._lock:
+            self._new.append(branch)
+            if branch.session in self._busy or self._workers >= THREADS_MAX:
+                return
+            self._workers += 1
+        if error := _start_worker(branch.client, self._serve):
+            with self._lock:
+                self._workers -= 1
+                self._sort()
+                while not self._workers and (stranded := self._take()):
+                    self._end(stranded, error)
+
+    def _serve(self) -> None:
+        while True:
+            with self._lock:
+                self._sort()
+                if not (branches := self._take(self._busy)):
+                    self._workers -= 1
+                    return
+                self._busy.add(branches[0].session)
+            self._send(branches, REGISTRATION_S)
+            self._busy.remove(branches[0].session)
+
+    def _send(self, branches: list[BranchT], timeout_s: float | None) -> None:
+        try:
+            branches[0].variables.copy().run(self._call, branches, timeout_s)
+        except Exception as error:  # noqa: BLE001 - the branches get it
+            with self._lock:
+                if self._split(branches, error):
+                    return
+            self._end(branches, error)
+        else:
+            self._end(branches, None)
+
+
+def _start_worker(client: object, work: Callable[[], None]) -> BaseException | None:
+    """Returns why the worker cannot start, or None."""
+    worker = background.run_in_thread(client, work)
+    error = worker.exception() if worker.done() else None
+    if isinstance(error, Overloaded) and background.is_current():
+        work()  # Python 3.12 starts no thread while the process waits for its last writes.
+        return None
+    return error
+
+
+class StreamBatches(Batches[BranchT]):
+    """Lets the background thread put the calls on the stream, and take their answers.
+
+    The first branch after a quiet time leaves at once. Later ones gather for half as long as the
+    node would delay them.
+    """
+
+    def __init__(self, end: Callable[[list[BranchT], BaseException | None], None]) -> None:
+        super().__init__(end)
         self.request_ids: set[str] = set()
         """The requests of the next batch, and perhaps some whose branches have just left."""
-        self._queue: deque[BranchT] = deque()
         self._calls = 0
-        self._is_full = False
-        """Whether branches wait for the end of a call."""
         self._due_at = math.inf
         self._sent_at = -math.inf
         background.prepare_exit(os.getpid())
 
-    def add(self, branch: BranchT, *, is_urgent: bool) -> None:
-        """Sends a branch with the next batch, or at once if its writer waits for the answer.
-
-        The first branch after a quiet time leaves at once too. Later ones gather for half as long
-        as the node would delay them.
-        """
-        if len(self._queue) >= QUEUED_MAX and not is_urgent:
-            self._fail([branch], Overloaded(f"not sent: {QUEUED_MAX} other calls are in progress"))
-            return
+    def _accept(self, branch: BranchT, *, is_urgent: bool) -> None:
         try:
             if is_urgent or self._due_at == math.inf:
                 background.thread.start()
         except RuntimeError as error:  # The process has reached its limit of threads.
-            self._fail([branch], Overloaded(f"not sent: {error}"))
+            self._end([branch], Overloaded(f"not sent: {error}"))
             return
         background.pending[branch] = branch.client
         if is_urgent:
             background.thread.call_soon(partial(self._start, [branch], is_urgent=True))
             return
-        self._queue.append(branch)
+        self._new.append(branch)
         self.request_ids.add(branch.session.request_id)
         if self._due_at == math.inf:
             self.send_by(self._sent_at + branch.client._transport.node_delay_s / 2)
@@ -126,47 +238,31 @@ class Batches(Generic[BranchT]):
         background.gathering.discard(self)
         self.request_ids.clear()
         self._due_at = math.inf  # before the queue is read, so that a later branch sets a timer
-        if self._queue:
+        if self._new:
             self._sent_at = time.monotonic()
-        by_request: dict[Session, list[BranchT]] = {}
-        for _ in range(len(self._queue)):
-            if self._calls + len(by_request) >= CALLS_MAX:
-                self._is_full = True
-                break
-            branch = self._queue.popleft()
-            branches = by_request.setdefault(branch.session, [])
-            branches.append(branch)
-            if len(branches) == BRANCHES_MAX:
-                self._start(by_request.pop(branch.session))
-        for branches in by_request.values():
+        self._sort()
+        while self._calls < CALLS_MAX and (branches := self._take()):
             self._start(branches)
 
     def _start(self, branches: list[BranchT], *, is_urgent: bool = False) -> None:
         self._calls += 1
         try:
-            sending = _Sending(branches, self._end, is_urgent=is_urgent)
+            sending = _Sending(branches, self._end_call, is_urgent=is_urgent)
         except Exception as error:  # noqa: BLE001 - the branches get it
-            self._end(branches, error)
+            self._end_call(branches, error)
         else:
             sending.resume()
 
-    def _end(self, branches: list[BranchT], error: Exception | None) -> None:
+    def _end_call(self, branches: list[BranchT], error: Exception | None) -> None:
         self._calls -= 1
-        if error is None or not (self._calls or self._queue):
+        if error is None or not (self._calls or self._new or self._waiting):
             background.failing_since.pop(branches[0].client, None)
-        if self._is_full:
-            self._is_full = False
+        if error is None or not self._split(branches, error):
+            self._end(branches, error)
+            for branch in branches:
+                background.pending.pop(branch, None)
+        if self._waiting:
             self.send_by(0.0)
-        if len(branches) > 1 and isinstance(error, RendezvousError) and not error.retryable:
-            for branch in branches:  # the node may have refused only one of them
-                background.thread.call_soon(self._start, [branch])
-            return
-        if error is not None:
-            self._fail(branches, error)
-        for branch in branches:
-            if error is None:
-                branch.end()
-            background.pending.pop(branch, None)
 
 
 class _Sending(Generic[BranchT]):

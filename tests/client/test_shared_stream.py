@@ -201,7 +201,7 @@ async def test_a_write_that_nobody_waits_for_needs_no_future(node, client, monke
 
 @pytest.mark.parametrize("error", [None, Draining("bye")])
 def test_an_end_reaches_earlier_and_later_futures(error, monkeypatch):
-    monkeypatch.setattr(registrar, "_submit", lambda *_: None)
+    monkeypatch.setattr(registrar, "_submit", lambda *_, **__: None)
     session = Session(RendezvousContext("r"))
     spec = BranchSpec("posts", branch_id="b")
     ending = registrar.Registration(Client("127.0.0.1:1"), session, spec, is_urgent=False)
@@ -253,6 +253,21 @@ async def test_writes_beyond_the_limit_of_calls_wait_for_their_turn(
     assert not background.running(client)
     assert (len(node.received), len(caplog.messages)) == ((0, 10) if is_closed else (10, 0))
     assert all(len(batch.items) <= 3 for batch in node.batches)
+
+
+async def test_a_backlog_leaves_in_full_calls_and_requests_take_turns(node, client, monkeypatch):
+    monkeypatch.setattr(batches, "CALLS_MAX", 1)
+    monkeypatch.setattr(batches, "BRANCHES_MAX", 3)
+    tracker = WriteTracker(client, "posts", regions=["eu"])
+    with one_batch():
+        for request_id, names in (("import", "abcdefgh"), ("page", "xy")):
+            with client.request(request_id):
+                for name in names:
+                    with tracker.track(bool, branch_id=name):
+                        pass
+    await asyncio.to_thread(background.finish, client, 50)
+    calls = ["".join(one.branch_id for one in sent.branches) for sent in node.received]
+    assert calls == ["abc", "xy", "def", "gh"]
 
 
 async def test_a_full_queue_refuses_writes_and_keeps_them_in_the_context(

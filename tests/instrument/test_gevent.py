@@ -42,6 +42,15 @@ print({result(one).timed_out for one in waits})
 done = []
 green.spawn(done.append, True)
 print(wait_until(lambda: bool(done), 60))  # It also starts the scheduler of the background.
+
+from rendezvous_raft.shims.tracking import WriteTracker
+import contextlib
+def write(number):
+    tracker = WriteTracker(client, "shop", regions=["us"])
+    with client.request("writes"), contextlib.suppress(KeyError), tracker.track(bool):
+        if number % 2:
+            raise KeyError("rejected")
+[result(one) for one in [green.spawn(write, number) for number in range(80)]]
 client.close()
 """
 SPAWNS = {
@@ -106,6 +115,7 @@ def test_a_wait_lets_other_greenlets_run(library, order, rendezvous_server, tmp_
     program = start.get(order, CLIENT + USE + patch) + WAITS
     seen = output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address)
     assert seen == "{False}\nTrue\n"
+    assert len(rendezvous_server.open_branches("shop")) == 40
 
 
 @pytest.mark.parametrize("library", SPAWNS)

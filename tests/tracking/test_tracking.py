@@ -22,7 +22,7 @@ from rendezvous_raft import (
     RendezvousContext,
     RendezvousError,
 )
-from rendezvous_raft.client import background
+from rendezvous_raft.client import background, batches
 from rendezvous_raft.shims.tracking import (
     WRITTEN,
     AsyncWriteTracker,
@@ -31,7 +31,6 @@ from rendezvous_raft.shims.tracking import (
     is_tracked,
 )
 from rendezvous_raft.testing import TestServer
-from rendezvous_raft.tracking import registrar
 
 Write = Callable[..., RendezvousContext]
 
@@ -143,7 +142,7 @@ def test_no_number_of_writes_waits_for_registrations(
     write: Write, rendezvous_server: TestServer, held: HeldRegistrations
 ) -> None:
     write(rendezvous_server, writes=3_000)
-    assert len(background.running()) <= registrar.THREADS_MAX
+    assert len(background.running()) <= batches.THREADS_MAX
     held.release()
     assert len(rendezvous_server.open_branches("posts")) == 3_000
 
@@ -154,9 +153,20 @@ def test_the_requests_of_an_outage_share_a_few_threads(rendezvous_server, held):
     for _ in range(1_100):
         with client.request(), tracker.track(is_rejected):
             pass
-    assert threading.active_count() <= before + registrar.THREADS_MAX
+    assert threading.active_count() <= before + batches.THREADS_MAX
     held.release()
     assert len(rendezvous_server.open_branches("posts")) == 1_100
+
+
+def test_a_worker_that_can_start_no_thread_closes_a_rejected_write(
+    rendezvous_server, held, monkeypatch
+):
+    """Python 3.12 starts no thread at the exit."""
+    with pytest.raises(Rejected):
+        write_with_threads(rendezvous_server, Rejected)
+    monkeypatch.setattr(background, "RUNNING_MAX", 0)
+    held.release()
+    assert not rendezvous_server.open_branches()
 
 
 def test_a_refused_branch_does_not_take_its_batch_with_it(rendezvous_server, held):

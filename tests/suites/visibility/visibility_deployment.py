@@ -156,7 +156,7 @@ class Deployment(World):
             patch.setattr(module, "time", self)
         patch.setattr(cookie, "time", self.time)
         patch.setattr(arrivals, "_ids", self.us._ids)
-        patch.setattr(registrar, "_submit", lambda *work: self.queued.append(work))
+        patch.setattr(registrar, "_submit", lambda branch, **_: self.queued.append(branch))
         patch.setattr(background, "offer_summaries", lambda *_: None)  # they need a thread
         for name in vars(writes.ledger):
             patch.setattr(writes.ledger, name, None)
@@ -242,11 +242,10 @@ class Deployment(World):
     async def register(self):
         """Sends the registrations and closes that the processes have queued."""
         while self.queued:
-            client, session, branch = self.queued.pop(0)
-            if branch.is_over:
-                await registrar._close(client, session, [branch])
-            else:
-                await registrar._register(client, session, [branch], 2)
+            branch = self.queued.pop(0)
+            send = registrar._close if branch.is_over else registrar._register
+            (error,) = await asyncio.gather(send([branch], 2), return_exceptions=True)
+            registrar._end([branch], error)
 
     # The driver
 
