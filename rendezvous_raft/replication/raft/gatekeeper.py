@@ -228,7 +228,8 @@ class Gatekeeper:
         if self._identity and not has_log:
             raise FrameError(
                 f"{caller.name} is not a member that {self._member.name} knows, and does not know"
-                " its data directory"
+                f" its data directory; if {self._member.name} was removed and all other members"
+                " were replaced, let it join with an empty data directory"
             )
 
     def _learn_of_itself(self, peer: Greeting) -> None:

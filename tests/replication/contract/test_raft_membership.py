@@ -78,6 +78,36 @@ async def test_a_removed_member_can_be_added_again_with_its_files(cluster: RaftC
     await cluster.converged()
 
 
+@pytest.mark.parametrize("knows_a_follower", [True, False])
+async def test_a_member_that_is_added_again_follows_a_leader_that_joined_meanwhile(
+    cluster, knows_a_follower
+):
+    leader = await cluster.leader()
+    removed, *others = sorted(cluster.members, key=lambda one: one.name == leader.status().name)
+    await leader.change_membership(RemoveMember(removed.name), deadline_s=soon_s())
+    await until(lambda: cluster.engines[removed.name].status().not_member, "the removal")
+    await leader.change_membership(AddMember(newcomer(cluster)), deadline_s=soon_s())
+    joined = await cluster.start_newcomer(newcomer(cluster))
+    await until(lambda: standing(joined, "n4") is Standing.VOTER, "the vote of n4")
+    await fill(leader, 0, 1)
+    await leader.transfer_leadership(NodeName("n4"), deadline_s=soon_s())
+    await fill(joined, 1, 1)
+    for other in [] if knows_a_follower else others:
+        await joined.change_membership(RemoveMember(other.name), deadline_s=soon_s())
+        await cluster.stop(other.name)
+    again = MemberConfig(
+        removed.name, removed.region, removed.raft_address, standing=Standing.JOINING
+    )
+    await joined.change_membership(AddMember(again), deadline_s=soon_s())
+    if not knows_a_follower:  # To its old directory, the leader is a stranger.
+        await until(lambda: "with an empty data directory" in str(joined.status()), "the remedy")
+        await cluster.stop(removed.name)
+        shutil.rmtree(cluster.directory_of(removed.name))
+        await cluster.make(removed.name, members=[newcomer(cluster), again], joining=True).open()
+    await until(lambda: standing(joined, removed.name) is Standing.VOTER, "its vote")
+    await cluster.converged()
+
+
 async def test_a_new_member_catches_up_by_a_snapshot(tmp_path: Path) -> None:
     policy = SnapshotPolicy(entries_kept=5)
     async with raft_cluster(tmp_path, spare_ports=1, snapshots=policy) as cluster:
