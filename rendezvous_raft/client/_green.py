@@ -24,6 +24,8 @@ from typing import Any, TypeVar
 
 import grpc
 
+from rendezvous_raft.client.background import are_threads_patched, finish_first_at_exit
+
 LIBRARIES = ("gevent", "eventlet")
 POLL_S_MIN = 0.001
 POLL_S_MAX = 0.02
@@ -36,7 +38,7 @@ ResultT = TypeVar("ResultT")
 
 def is_patched() -> bool:
     """Returns whether gevent or eventlet has patched the process."""
-    return _are_threads_patched() or _library_of(time.sleep) in LIBRARIES
+    return are_threads_patched() or _library_of(time.sleep) in LIBRARIES
 
 
 def prepare_grpc() -> None:
@@ -53,7 +55,7 @@ def wait_for(call: grpc.Future[ResultT]) -> ResultT:
     """
     try:
         pause_s = POLL_S_MIN
-        while not (_are_threads_patched() or call.done()):
+        while not (are_threads_patched() or call.done()):
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_S_MAX)
         return call.result()
@@ -69,10 +71,6 @@ def sleep_unless(event: threading.Event, seconds: float) -> None:
         time.sleep(min(left_s, POLL_S_MAX))
 
 
-def _are_threads_patched() -> bool:
-    return threading.get_ident.__module__ != "_thread"
-
-
 def _library_of(function: Callable[..., object]) -> str:
     return str(function.__module__).partition(".")[0]
 
@@ -83,6 +81,7 @@ def _hand_waits_over(library: str) -> None:
     if library == "eventlet":
         core.g_gevent_pool = core.g_gevent_threadpool = _EventletPool()
         core.g_gevent_activated = True
+        finish_first_at_exit()  # eventlet's handler ends the pool
         return
     if not core.g_gevent_activated:  # or the application has done it
         import_module("grpc.experimental.gevent").init_gevent()

@@ -639,7 +639,6 @@ def _resume() -> None:
 
 
 def _end_at_exit() -> None:
-    background.finish_for_exit()
     _suspend()
     _resume()
 
@@ -647,3 +646,4 @@ def _end_at_exit() -> None:
 os.register_at_fork(before=_suspend, after_in_parent=_resume, after_in_child=_pipelines.clear)
 background.node_hurries.append(hurry)
 atexit.register(_end_at_exit)
+background.finish_first_at_exit()

@@ -10,7 +10,9 @@ that blocks runs through `run_in_thread`.
 
 from __future__ import annotations
 
+import _queue
 import asyncio
+import atexit
 import heapq
 import importlib
 import itertools
@@ -39,6 +41,10 @@ EXIT_S_MIN = 2.0
 """How long the exit waits during a long outage: time for one more attempt on a new connection."""
 POLL_S = 0.001
 """The pauses of `finish`. It polls, so that work needs no object that could wake it."""
+UNFINISHED = (
+    "The process exits, and %d branches are not registered or not closed. Readers without the"
+    " context of their requests may miss the data"
+)
 
 _Due: TypeAlias = tuple[float, int, Callable[..., object], tuple[object, ...]]
 _log = logging.getLogger(__name__)
@@ -61,8 +67,9 @@ class Scheduler:
         pid = os.getpid()
         inbox = self._inboxes.get(pid)
         if inbox is None:
-            new: queue.SimpleQueue[_Due]
-            new = queue.SimpleQueue()  # tidy: allow unbounded-queues: calls in progress are limited
+            # gevent may have patched the queue alone, and its queue does not work between threads.
+            make = queue.SimpleQueue if are_threads_patched() else _queue.SimpleQueue
+            new: queue.SimpleQueue[_Due] = make()  # calls in progress are limited
             threading.Thread(target=self._run, args=(new,), name=self._name, daemon=True).start()
             inbox = self._inboxes.setdefault(pid, new)
         return inbox
@@ -90,6 +97,11 @@ class Scheduler:
                 continue
 
 
+def are_threads_patched() -> bool:
+    """Returns whether a new thread is a greenlet."""
+    return threading.get_ident.__module__ != "_thread"
+
+
 def _call(function: Callable[..., object], arguments: tuple[object, ...]) -> None:
     try:
         function(*arguments)
@@ -104,11 +116,14 @@ gathering: set[Any] = set()
 node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
 pending: dict[object, object] = {}
-"""The registrations that have not ended, and the client of each."""
+"""The registrations and closes that have not ended, and the client of each."""
 failing_since: dict[object, float] = {}
 """The clients whose pending registrations have only failed since some monotonic time."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
+_late_s_left = FINISH_S_MAX if getattr(threading, "_SHUTTING_DOWN", False) else 0.0
+"""How long writes may still wait for themselves, because no exit handler will. That is also so
+if an exit handler imports this module. Python has no public sign that these handlers run."""
 
 
 def is_current() -> bool:
@@ -190,11 +205,29 @@ def finish_for_exit() -> None:
         deadline_s = max(min(failing_since.get(client, now), now) + FINISH_S_MAX, now + EXIT_S_MIN)
         finish(client, deadline_s - time.monotonic())
     if pending:
-        _log.error(
-            "The process exits, and %d branches are not registered. Readers without the context of"
-            " their requests may miss the data",
-            len(pending),
-        )
+        _log.error(UNFINISHED, len(pending))
+
+
+def finish_first_at_exit() -> None:
+    """Lets the exit wait for the work before it runs the handlers that are registered so far."""
+    atexit.unregister(_at_exit)
+    atexit.register(_at_exit)
+
+
+def _at_exit() -> None:
+    global _late_s_left  # noqa: PLW0603
+    finish_for_exit()
+    _late_s_left = EXIT_S_MIN if pending else FINISH_S_MAX
+
+
+def finish_if_late(client: object) -> None:
+    """Waits for the work that an exit handler begins after the exit has waited for all others."""
+    global _late_s_left
+    if _late_s_left > 0 and threading.current_thread() is threading.main_thread():
+        deadline_s = time.monotonic() + _late_s_left
+        finish(client, _late_s_left)
+        if (_late_s_left := deadline_s - time.monotonic()) <= 0:
+            _log.error(UNFINISHED, len(pending))
 
 
 def offer_summaries(client: object, session: Session | None = None) -> None:

@@ -66,7 +66,7 @@ BranchT = TypeVar("BranchT", bound=Branch)
 
 
 class Batches(ABC, Generic[BranchT]):
-    """The branches of one client that wait for a call. Thread-safe. `add` never waits for a node.
+    """The branches of one client that wait for a call. Thread-safe.
 
     It refers to the client only through the branches, and does not keep an idle one alive.
 
@@ -75,7 +75,7 @@ class Batches(ABC, Generic[BranchT]):
     """
 
     def __init__(self, end: Callable[[list[BranchT], BaseException | None], None]) -> None:
-        self._end = end
+        self._tell_end = end
         self._new: deque[BranchT] = deque()
         """Writers append here without a lock. One thread at a time may use the other fields."""
         self._waiting: OrderedDict[Session, list[BranchT]] = OrderedDict()
@@ -85,12 +85,23 @@ class Batches(ABC, Generic[BranchT]):
     def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer."""
         if is_urgent or len(self._new) + self._waiting_count < QUEUED_MAX:
-            self._accept(branch, is_urgent=is_urgent)
+            try:
+                background.pending[self, branch] = branch.client
+                self._accept(branch, is_urgent=is_urgent)
+            except BaseException:  # such as from a signal handler; the branch may not be queued
+                background.pending.pop((self, branch), None)
+                raise
+            background.finish_if_late(branch.client)
         else:
             self._end([branch], Overloaded(f"not sent: {QUEUED_MAX} other calls are in progress"))
 
     @abstractmethod
     def _accept(self, branch: BranchT, *, is_urgent: bool) -> None: ...
+
+    def _end(self, branches: list[BranchT], error: BaseException | None) -> None:
+        self._tell_end(branches, error)
+        for branch in branches:
+            background.pending.pop((self, branch), None)
 
     def _sort(self) -> None:
         for _ in range(len(self._new)):
@@ -111,7 +122,7 @@ class Batches(ABC, Generic[BranchT]):
                 return branches
         return []
 
-    def _split(self, branches: list[BranchT], error: Exception | None) -> bool:
+    def _split(self, branches: list[BranchT], error: BaseException | None) -> bool:
         """Queues each branch alone if the node may have refused only one. Returns True if so."""
         if len(branches) == 1 or not isinstance(error, RendezvousError) or error.retryable:
             return False
@@ -172,7 +183,7 @@ class ThreadBatches(Batches[BranchT]):
     def _send(self, branches: list[BranchT], timeout_s: float | None) -> None:
         try:
             branches[0].variables.copy().run(self._call, branches, timeout_s)
-        except Exception as error:  # noqa: BLE001 - the branches get it
+        except BaseException as error:  # noqa: BLE001 - the branches get it
             with self._lock:
                 if self._split(branches, error):
                     return
@@ -214,7 +225,6 @@ class StreamBatches(Batches[BranchT]):
         except RuntimeError as error:  # The process has reached its limit of threads.
             self._end([branch], Overloaded(f"not sent: {error}"))
             return
-        background.pending[branch] = branch.client
         if is_urgent:
             background.thread.call_soon(partial(self._start, [branch], is_urgent=True))
             return
@@ -259,8 +269,6 @@ class StreamBatches(Batches[BranchT]):
             background.failing_since.pop(branches[0].client, None)
         if error is None or not self._split(branches, error):
             self._end(branches, error)
-            for branch in branches:
-                background.pending.pop(branch, None)
         if self._waiting:
             self.send_by(0.0)
 

@@ -142,7 +142,7 @@ def test_no_number_of_writes_waits_for_registrations(
     write: Write, rendezvous_server: TestServer, held: HeldRegistrations
 ) -> None:
     write(rendezvous_server, writes=3_000)
-    assert len(background.running()) <= batches.THREADS_MAX
+    assert len(background._threads) <= batches.THREADS_MAX
     held.release()
     assert len(rendezvous_server.open_branches("posts")) == 3_000
 
@@ -167,6 +167,22 @@ def test_a_worker_that_can_start_no_thread_closes_a_rejected_write(
     monkeypatch.setattr(background, "RUNNING_MAX", 0)
     held.release()
     assert not rendezvous_server.open_branches()
+
+
+@pytest.mark.parametrize("error", [RuntimeError, SystemExit, asyncio.CancelledError])
+def test_an_override_that_raises_loses_only_its_branch(rendezvous_server, caplog, error):
+    class Failing(Client):
+        def register_branch(self, *arguments, **options):
+            if options["branch_id"] == "lost":
+                raise error("broken")
+            return super().register_branch(*arguments, **options)
+
+    with Failing(rendezvous_server.address) as client, client.request():
+        for name in ("lost", "kept"):
+            with WriteTracker(client, "posts", regions=["eu"]).track(bool, branch_id=name):
+                background.finish(client, 50)
+    assert rendezvous_server.open_branches("posts") == ["kept"]
+    assert any("lost" in one and "broken" in one for one in caplog.messages)
 
 
 def test_a_refused_branch_does_not_take_its_batch_with_it(rendezvous_server, held):
