@@ -7,6 +7,7 @@ core, by a comment `tidy: allow RULE: REASON`.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -56,8 +57,10 @@ def breaches(rule: str, tree: Tree) -> list[Finding]:
 
 
 @pytest.fixture(scope="module")
-def repository() -> Tree:
-    return Tree.read()
+def repository():
+    gc.disable()  # Each collection would visit the millions of syntax nodes, none of them garbage.
+    yield Tree.read()
+    gc.enable()
 
 
 @pytest.mark.parametrize("rule", RULES)
