@@ -99,7 +99,10 @@ async def test_stale_reads_of_all_processes_go_ahead_and_are_summed_up(directory
     assert not list(directory.glob("rendezvous-observe-*"))
 
 
-def test_signals_reach_the_application_and_its_end_is_passed_on(directory):
+def test_signals_reach_the_application_and_its_end_is_passed_on(directory, request):
+    # Under `nohup`, the shell would inherit an ignored SIGHUP, which it cannot trap.
+    handler = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    request.addfinalizer(lambda: signal.signal(signal.SIGHUP, handler))
     script = "trap 'echo reloaded' HUP; echo ready; while :; do sleep 0.05; done"
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen([*RUN, "sh", "-c", script], **options) as run:
