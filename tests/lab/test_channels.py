@@ -35,6 +35,7 @@ async def started(name: str, directory: Path) -> AsyncIterator[Channel]:
 
 
 @pytest.mark.parametrize("name", CHANNELS)
+@pytest.mark.long
 async def test_messages_arrive_with_their_context_even_after_a_cancelled_call(
     name: str, tmp_path: Path
 ) -> None:

@@ -185,7 +185,9 @@ def _story(came_from: dict[Any, tuple[Any, str]], state: Any) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("non_voters", [(), ("n2", "n3")], ids=str)
+@pytest.mark.parametrize(
+    "non_voters", [(), pytest.param(("n2", "n3"), marks=pytest.mark.long)], ids=str
+)
 def test_one_emptied_directory_founds_no_second_cluster(non_voters: tuple[str, ...]) -> None:
     story, states = Search(with_non_voters(*non_voters)).find_loss(emptied=1)
     assert not story, "; ".join(story)

@@ -35,6 +35,7 @@ def bench(invoke: Invoke, tmp_path: Path) -> Bench:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_path(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(path.WARM_UP, "seconds", 0.1)
     answer = bench("path --rate 50 --duration 0.2s" + " --compare etcd" * HAS_ETCD)

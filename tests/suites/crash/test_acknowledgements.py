@@ -135,6 +135,7 @@ async def test_every_acknowledgement_follows_an_fdatasync_that_covers_it(
 
 
 @pytest.mark.parametrize(("nodes", "fault"), [(3, CARELESS_OUTBOX), (1, CARELESS_LEADER)])
+@pytest.mark.long
 async def test_a_node_that_does_not_wait_for_its_disk_is_caught(
     nodes: int, fault: str, strace: str, tmp_path: Path
 ) -> None:

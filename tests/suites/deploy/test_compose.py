@@ -59,6 +59,7 @@ def commands() -> Iterator[tuple[str, str]]:
 
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@pytest.mark.long
 def test_the_commands_of_the_guide_show_a_wait(machine: Machine) -> None:
     health, register, blocked, write, wait, read = commands()
     machine.wait_until_ready(*REGIONS)

@@ -147,6 +147,7 @@ def crash(command: str, config: Path, place: float, *, executed: bool) -> None:
             run(command, config)
 
 
+@pytest.mark.long
 def test_a_second_up_changes_nothing_and_down_leaves_nothing(
     config: Path, session: boto3.Session
 ) -> None:

@@ -115,6 +115,7 @@ def desk(tmp_path: Path) -> Iterator[Desk]:
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
+@pytest.mark.long
 def test_five_commands_lead_to_a_green_doctor(desk: Desk) -> None:
     desk.start_redis("10.0.1.20", ready="Ready to accept")
     desk.start_redis("10.0.1.22", "--replicaof", "10.0.1.20", "6379", ready="with success")

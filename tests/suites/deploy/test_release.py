@@ -82,6 +82,7 @@ def test_two_builds_are_equal_and_have_only_what_was_committed(
 
 
 @needs_tools
+@pytest.mark.long
 def test_the_bill_lists_packages_with_versions_and_licenses(checkout: Path, tmp_path: Path) -> None:
     venv.create(tmp_path / "installed", with_pip=False)
     (packages,) = tmp_path.glob("installed/lib/*/site-packages")

@@ -279,6 +279,7 @@ async def test_the_wrong_member_was_removed(running: Site) -> None:
     await check_complete(running, "before", "meanwhile")
 
 
+@pytest.mark.long
 async def test_a_majority_is_lost(running: Site) -> None:
     old = await running.status()
     await running.lose("us-1", "ap-1")

@@ -45,6 +45,7 @@ async def test_a_short_run_loses_nothing(tmp_path: Path, seed: int) -> None:
     assert result.answers.timed_out > 0
 
 
+@pytest.mark.long
 async def test_a_wait_that_ends_too_early_is_found(tmp_path: Path, seed: int) -> None:
     def broken(node: DevNode, config_path: Path) -> Sequence[str]:
         python, _, _, *arguments = node_command(node, config_path)

@@ -37,7 +37,14 @@ def require(datastore: str) -> None:
     pytest.skip("redis-server is not installed")
 
 
-@pytest.mark.parametrize("datastore", ["embedded", "redis", "postgres", "mysql"])
+@pytest.mark.parametrize(
+    "datastore",
+    [
+        "embedded",
+        "redis",
+        *(pytest.param(one, marks=pytest.mark.long) for one in ("postgres", "mysql")),
+    ],
+)
 def test_inconsistent_without_and_consistent_with(tmp_path: Path, datastore: str) -> None:
     if datastore == "redis":
         require(datastore)

@@ -87,6 +87,7 @@ LATER_BREAKS = [
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_the_gate_fails_for_each_kind_of_break(tmp_path):
     for name in ("rendezvous_raft", "proto"):
         shutil.copytree(ROOT / name, tmp_path / name)

@@ -31,6 +31,7 @@ def release(request, released):
     return released(request.param)
 
 
+@pytest.mark.long
 def test_the_baseline_is_that_of_the_release(release):
     stored = json.loads((HERE / release.name / "interfaces.json").read_bytes())
     assert json.loads(describe(release.tree)) == stored

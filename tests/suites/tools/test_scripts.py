@@ -81,6 +81,7 @@ def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_function_can_import_the_client_from_the_layer(tmp_path: Path) -> None:
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     machine = "arm64" if platform.machine() == "aarch64" else "x86_64"
