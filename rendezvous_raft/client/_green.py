@@ -94,13 +94,29 @@ class _EventletPool:
     def __init__(self) -> None:
         self._execute = import_module("eventlet.tpool").execute
         self._thread = threading.get_native_id()
+        self._real_threading = import_module("eventlet.patcher").original("threading")
+        self._current_greenlet = import_module("greenlet").getcurrent
+        self._cache = vars(import_module("eventlet.green.threading")).get("__threadlocal")
 
     def apply(self, function: Callable[..., ResultT], arguments: Sequence[object]) -> ResultT:
         """Calls a function in a real thread. eventlet's pool serves only one thread's greenlets."""
         if threading.get_native_id() != self._thread:
             return function(*arguments)
-        result: ResultT = self._execute(function, *arguments)
+        result: ResultT = self._execute(self._call_in_pool, function, arguments)
         return result
+
+    def _call_in_pool(
+        self, function: Callable[..., ResultT], arguments: Sequence[object]
+    ) -> ResultT:
+        """Enters this real thread into the cache of eventlet's `current_thread`, which gRPC calls.
+
+        For a thread that is not in the cache, `current_thread` takes a green lock. If two real
+        threads meet at that lock, one of them never wakes.
+        """
+        if self._cache is not None:
+            known = vars(self._cache).setdefault("active", {})
+            known[id(self._current_greenlet())] = self._real_threading.current_thread()
+        return function(*arguments)
 
     def spawn(self, _: object) -> None:
         """Does not start the greenlet that serves callbacks which only `init_gevent` installs."""

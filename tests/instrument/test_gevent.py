@@ -118,6 +118,24 @@ def test_a_wait_lets_other_greenlets_run(library, order, rendezvous_server, tmp_
     assert len(rendezvous_server.open_branches("shop")) == 40
 
 
+GREEN_LOCKS = """
+import threading
+from eventlet.semaphore import Semaphore
+users, acquire = set(), Semaphore.acquire
+def noting(*arguments, **options):
+    users.add(threading.get_native_id())
+    return acquire(*arguments, **options)
+Semaphore.acquire = noting
+"""
+
+
+def test_no_real_thread_takes_a_lock_of_eventlet(rendezvous_server, tmp_path):
+    """If two real threads meet at such a lock, one of them never wakes."""
+    program = PATCHES["eventlet"] + GREEN_LOCKS + CLIENT + WAITS + "print(len(users))"
+    seen = output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address)
+    assert seen == "{False}\nTrue\n1\n"
+
+
 @pytest.mark.parametrize("library", SPAWNS)
 def test_a_greenlet_gets_the_request_and_no_other_variable(library, tmp_path):
     program = PATCHES[library] + REQUEST.format(spawns=SPAWNS[library])
