@@ -42,7 +42,6 @@ def test_the_exit_sends_everything(library, rendezvous_server):
     assert "The process exits" not in errors
 
 
-@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it starts no thread at the exit")
 @pytest.mark.parametrize("earlier", [0, 1])
 def test_an_exit_handler_may_write(earlier, rendezvous_server):
     errors_of(WRITE + "atexit.register(write)\n" + "write()" * earlier, rendezvous_server.address)
