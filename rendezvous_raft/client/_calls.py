@@ -5,9 +5,8 @@ Both clients and the registrations of the background share this module. Nothing 
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, cast
 
@@ -23,7 +22,7 @@ from rendezvous_raft.client._messages import (
     check_size,
     set_duration,
 )
-from rendezvous_raft.client._policy import ANY, Attempt, Outcome, Retries
+from rendezvous_raft.client._policy import ANY, Attempt, Retries
 from rendezvous_raft.client.arguments import (
     AttemptEnded,
     AttemptStarted,
@@ -44,6 +43,9 @@ WAIT_S_MAX = NodeLimits().wait_timeout_ms_max / 1_000
 """Timeout of a wait for which the caller gives none."""
 WAIT_PART_S_MIN = 0.1
 """Shortest timeout of a later call, if a wait needs several."""
+RETRY_S_MIN = 0.1
+"""Time that must be left for a retry, or a tenth of the timeout if that is less. A shorter attempt
+may time out before it learns that the node is down, which would leave a write in doubt."""
 
 
 class Routes:
@@ -108,9 +110,8 @@ class Call(Generic[AnswerT, ResultT]):
     """The monotonic time before which the current attempt has not begun."""
     _started_at: float = 0.0
     _retries: Retries = field(init=False)
-    _reported: tuple[Hooks, AttemptStarted, float] | None = None
-    _plan: Generator[Attempt, Outcome, None] | None = None
-    """Yields the further attempts. A call whose first attempt succeeds has none."""
+    attempt: Attempt = field(init=False)
+    _reported: tuple[Hooks, float] | None = None
 
     def __post_init__(self) -> None:
         self.size_bytes = check_size(self.content)
@@ -129,8 +130,8 @@ class Call(Generic[AnswerT, ResultT]):
         """How long the node may hold back its answer on purpose. None: it answers at once."""
         return self.await_registration_s if self.wait_s is None else self.wait_s
 
-    def start(self, routes: Routes) -> Attempt:
-        """Notes the start of the call, and returns its first attempt."""
+    def start(self, routes: Routes) -> None:
+        """Notes the start of the call, and chooses its first attempt."""
         if self.session is not None and self.registers:
             self.session.begin(self.registers)
         retries, router = routes.home, routes.router
@@ -140,46 +141,37 @@ class Call(Generic[AnswerT, ResultT]):
             retries = router.retries_of(self.shard)
         self._retries = retries
         self._started_at = self.sent_at = now = time.monotonic()
-        return retries.first(self.method.kind, now, now + self.timeout_s, self._blocked_until())
+        deadline = now + self.timeout_s
+        self.attempt = retries.first(self.method.kind, now, deadline, self._blocked_until())
 
-    def retry(self, failed: Attempt, error: RendezvousError, *, is_closed: bool) -> Attempt:
-        """Returns the attempt that follows a failed one. A closed client allows none.
-
-        Raises:
-            RendezvousError: The retry policy gives up.
-        """
-        if self._plan is None:
-            self._plan = self._retries.attempts(
-                self.method.kind,
-                now=self._started_at,
-                deadline=self._started_at + self.timeout_s,
-                blocked_until=self._blocked_until(),
-                first=failed,
+    def begin_attempt(self, hooks: Hooks | None) -> None:
+        """Reports an attempt to the hooks. Raises the last error if it is too late for a retry."""
+        attempt = self.attempt
+        if attempt.error is not None:  # The clock decides, because a pause may end late.
+            left_s = self._started_at + self.timeout_s - time.monotonic()
+            if left_s < min(RETRY_S_MIN, self.timeout_s / 10):
+                raise attempt.error
+        if hooks is not None:
+            hooks.attempt_started(
+                AttemptStarted(self.method.name, attempt.endpoint, attempt.number)
             )
-            next(self._plan)
-        now = math.inf if is_closed else time.monotonic()
-        attempt = self._plan.send(Outcome(error, now))
-        self.sent_at = now + attempt.pause_s
-        return attempt
+            self._reported = hooks, time.monotonic()
 
-    def answered(self, attempt: Attempt) -> None:
-        """Tells the retry policy that an attempt has succeeded."""
-        self._retries.succeeded(self.method.kind, attempt)
-
-    def report_start(self, attempt: Attempt, hooks: Hooks) -> None:
-        """Reports the start of an attempt to the hooks."""
-        fact = AttemptStarted(self.method.name, attempt.endpoint, attempt.number)
-        hooks.attempt_started(fact)
-        self._reported = hooks, fact, time.monotonic()
-
-    def report_end(self, error: RendezvousError | None) -> None:
+    def end_attempt(self, error: RendezvousError | None) -> None:
         """Reports the end of an attempt, once, if its start was reported."""
         if self._reported is not None:
-            (hooks, fact, started_at), self._reported = self._reported, None
-            seconds = time.monotonic() - started_at
-            hooks.attempt_ended(
-                AttemptEnded(fact.method, fact.endpoint, fact.number, seconds, error)
-            )
+            (hooks, began_at), self._reported = self._reported, None
+            fact = self.method.name, self.attempt.endpoint, self.attempt.number
+            hooks.attempt_ended(AttemptEnded(*fact, time.monotonic() - began_at, error))
+
+    def retry(self, error: RendezvousError, *, is_closed: bool) -> None:
+        """Chooses the next attempt, or raises the caller's error. A closed client allows none."""
+        now, kind, until = time.monotonic(), self.method.kind, self._blocked_until()
+        deadline = now if is_closed else self._started_at + self.timeout_s
+        self.attempt = self._retries.after(
+            self.attempt, error, kind, now=now, deadline=deadline, blocked_until=until
+        )
+        self.sent_at = now + self.attempt.pause_s
 
     def _blocked_until(self) -> float | None:
         blocking_s = self.blocking_s
@@ -200,6 +192,7 @@ class Call(Generic[AnswerT, ResultT]):
 
     def succeed(self, answer: AnswerT | Registered) -> ResultT:
         """Converts the answer, and stores in the context what the answer proves."""
+        self._retries.succeeded(self.method.kind, self.attempt)
         if isinstance(answer, Message):
             result = self.method.convert(answer)
             cluster = identity_text(getattr(answer, "cluster_identity", 0))

@@ -1,8 +1,7 @@
 """Decides where and when to retry a call, and when to give up. Does no I/O and reads no clock.
 
-The client sends the attempt that `Retries.first()` returns. If that fails, it asks `attempts()` for
-a generator, and sends the `Outcome` of each `Attempt` into it. The generator then yields the next
-attempt, which begins after `pause_s`, or raises the error for the caller. The rules:
+The client sends the attempt that `Retries.first()` returns. If an attempt fails, `Retries.after()`
+returns the next one, which begins after `pause_s`, or raises the error for the caller. The rules:
 
 1. The client chooses the ids of a call before the first attempt, so all attempts have one effect.
 2. An error that is not retryable ends the call. So does `VisibilityUnknown`, because all nodes
@@ -23,7 +22,7 @@ attempt, which begins after `pause_s`, or raises the error for the caller. The r
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from rendezvous_raft.errors import (
@@ -100,16 +99,11 @@ class Attempt:
     """Seconds to wait before it."""
     number: int
     """1 for the first attempt of a call."""
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The result of an attempt."""
-
-    error: RendezvousError | None
-    """None when it succeeded."""
-    now: float
-    """Monotonic seconds. Infinity ends the call: the client was closed."""
+    error: RendezvousError | None = None
+    """What the earlier attempts amount to: the error for the caller if this one is not made."""
+    tried: tuple[str, ...] = ()
+    """The endpoints that have failed since the last pause."""
+    pauses: int = 0
 
 
 class RetryBudget:
@@ -225,7 +219,7 @@ class Retries:
     def first(
         self, kind: CallKind, now: float, deadline: float, blocked_until: float | None
     ) -> Attempt:
-        """Returns the first attempt of a call. The arguments are those of `attempts`."""
+        """Returns the first attempt of a call. The arguments are those of `after`."""
         if kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now, deadline, blocked_until)
         return Attempt(self._endpoints_for(kind).choose(now), deadline, 0.0, 1)
@@ -238,54 +232,36 @@ class Retries:
     def _endpoints_for(self, kind: CallKind) -> Endpoints:
         return self.endpoints if kind is _READ else self.write_endpoints
 
-    def attempts(
+    def after(
         self,
+        failed: Attempt,
+        error: RendezvousError,
         kind: CallKind,
         *,
         now: float,
         deadline: float,
         blocked_until: float | None = None,
-        first: Attempt | None = None,
-    ) -> Generator[Attempt, Outcome, None]:
-        """Yields the attempts of one call, and receives the outcome of each. Returns on success.
+    ) -> Attempt:
+        """Returns the attempt that follows a failed one, or raises the error for the caller.
 
-        Args:
-            kind: Whether the client may repeat the call.
-            now: The time, in monotonic seconds like all others here.
-            deadline: When the call ends.
-            blocked_until: Until when the node may hold back its answer. None: it answers at once.
-            first: The result of `first`, if the caller has it already.
-
-        Raises:
-            RendezvousError: The error for the caller.
+        Times are monotonic seconds. The call ends at `deadline`. The node may hold back its answer
+        until `blocked_until`; None means that it answers at once.
         """
-        attempt, rounds = first or self.first(kind, now, deadline, blocked_until), 0
-        tried: list[str] = []
-        indefinite: RendezvousError | None = None
         endpoints = self._endpoints_for(kind)
-        while True:
-            outcome = yield attempt
-            now, error, endpoint = outcome.now, outcome.error, attempt.endpoint
-            if error is None:
-                self.succeeded(kind, attempt)
-                return
-            endpoints.note(endpoint, error, now)
-            if kind is not CallKind.READ and not error.definite:
-                indefinite = error
-            if now >= deadline or not self._may_retry(kind, error, now):
-                raise _final(error, indefinite)
-            tried.append(endpoint)
-            endpoint = _next_endpoint(endpoints, kind, error, tried, now)
-            pause_s = 0.0
-            if endpoint in tried or not _is_fault_of_endpoint(error):
-                pause_s = self._pause_s(rounds, error, deadline - now)
-                rounds, tried = rounds + 1, []
-            if now + pause_s >= deadline:
-                raise _final(error, indefinite)
-            ends_at = deadline
-            if len(endpoints.names) > 1 and kind is not CallKind.NON_IDEMPOTENT:
-                ends_at = self._attempt_deadline(now + pause_s, deadline, blocked_until)
-            attempt = Attempt(endpoint, ends_at, pause_s, attempt.number + 1)
+        endpoints.note(failed.endpoint, error, now)
+        is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite
+        final = _final(error, failed.error if is_in_doubt else None)
+        if now >= deadline or not self._may_retry(kind, error, now):
+            raise final
+        tried, pauses, pause_s = (*failed.tried, failed.endpoint), failed.pauses, 0.0
+        endpoint = _next_endpoint(endpoints, kind, error, tried, now)
+        if endpoint in tried or not _is_fault_of_endpoint(error):
+            tried, pauses, pause_s = (), pauses + 1, self._pause_s(pauses, error, deadline - now)
+        if now + pause_s >= deadline:
+            raise final
+        if len(endpoints.names) > 1 and kind is not _NON_IDEMPOTENT:
+            deadline = self._attempt_deadline(now + pause_s, deadline, blocked_until)
+        return Attempt(endpoint, deadline, pause_s, failed.number + 1, final, tried, pauses)
 
     def _attempt_deadline(
         self, start: float, deadline: float, blocked_until: float | None

@@ -1072,23 +1072,21 @@ class Client:
     def _call(self, call: Call[AnswerT, ResultT]) -> ResultT:
         """Sends a call until it succeeds or the retry policy gives up."""
         self._check_open()
-        attempt, transport = call.start(self._routes), self._transport
+        call.start(self._routes)
         try:
             while True:
-                if self._hooks is not None:
-                    call.report_start(attempt, self._hooks)
+                call.begin_attempt(self._hooks)
                 try:
-                    answer = transport.send(call, attempt)
+                    answer = self._transport.send(call, call.attempt)
                     break
                 except RendezvousError as error:
-                    call.report_end(error)
-                    transport.excuse_refusal(error, call.sent_at)
-                    attempt = call.retry(attempt, error, is_closed=transport.closed)
+                    call.end_attempt(error)
+                    self._transport.excuse_refusal(error, call.sent_at)
+                    call.retry(error, is_closed=self._transport.closed)
                 finally:
-                    call.report_end(None)
-                if attempt.pause_s:
-                    transport.pause(attempt.pause_s)
-            call.answered(attempt)
+                    call.end_attempt(None)
+                if call.attempt.pause_s:
+                    self._transport.pause(call.attempt.pause_s)
             result = call.succeed(answer)
         except RendezvousError as error:
             call.fail(error)

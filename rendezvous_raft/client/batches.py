@@ -276,7 +276,7 @@ class StreamBatches(Batches[BranchT]):
 class _Sending(Generic[BranchT]):
     """The call that registers some branches of one request: `Client._call` as a callback."""
 
-    __slots__ = ("_attempt", "_branches", "_call", "_client", "_end", "_sent")
+    __slots__ = ("_branches", "_call", "_client", "_end", "_sent")
 
     def __init__(
         self, branches: list[BranchT], end: Callable[..., None], *, is_urgent: bool
@@ -291,7 +291,7 @@ class _Sending(Generic[BranchT]):
         method: Method[Any, Any] = REGISTER_BRANCH if is_single else REGISTER_BRANCHES
         timeout_s = self._client._default_timeout_s if is_urgent else REGISTRATION_S
         self._call = Call(method, draft, timeout_s, may_delay=not is_urgent)
-        self._attempt = self._call.start(self._client._routes)
+        self._call.start(self._client._routes)
 
     def resume(self) -> None:
         """Continues the call: at its start, when an attempt has ended, and after a pause."""
@@ -310,23 +310,22 @@ class _Sending(Generic[BranchT]):
         """Returns whether the branches are registered. If not, `resume` will run again."""
         client, call, transport = self._client, self._call, self._client._transport
         sent, self._sent = self._sent, None
+        if sent is None:
+            call.begin_attempt(client._hooks)
         try:
-            if sent is None and client._hooks is not None:
-                call.report_start(self._attempt, client._hooks)
             if sent is None or (answer := sent.answer()) is None:
                 self._sent = transport.start(
-                    call, self._attempt, self.resume, background.thread, is_alone=sent is not None
+                    call, call.attempt, self.resume, background.thread, is_alone=sent is not None
                 )
                 return False
         except RendezvousError as error:
-            call.report_end(error)
+            call.end_attempt(error)
             transport.excuse_refusal(error, call.sent_at)
-            self._attempt = call.retry(self._attempt, error, is_closed=transport.closed)
+            call.retry(error, is_closed=transport.closed)
             background.failing_since.setdefault(client, time.monotonic())
             background.thread.call_at(call.sent_at, self.resume)
             return False
-        call.report_end(None)
-        call.answered(self._attempt)
+        call.end_attempt(None)
         # Not earlier, because a call that fails withdraws its branches from its session.
         call.session = self._branches[0].session
         with suppress(UnknownName):  # The branch is registered, and its readers get the error.

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-
 import pytest
 
-from rendezvous_raft.client._policy import Attempt, CallKind, Outcome, Retries, RetryPolicy
+from rendezvous_raft.client._policy import Attempt, CallKind, Retries, RetryPolicy
 from rendezvous_raft.errors import (
     BranchNotFound,
     DeadlineExceeded,
@@ -38,12 +36,6 @@ POLICY = RetryPolicy(
 )
 
 
-def finish(plan, now):
-    """Tells a plan that its last attempt has succeeded."""
-    with pytest.raises(StopIteration):
-        plan.send(Outcome(None, now))
-
-
 class Rig:
     """One call under the policy; `fail` and `succeed` play the driver."""
 
@@ -54,20 +46,24 @@ class Rig:
         *,
         timeout_s: float = 10.0,
         now: float = 0.0,
-        **more: float,
+        blocked_until: float | None = None,
     ) -> None:
         self.now = now
-        self.plan: Generator[Attempt, Outcome, None] = retries.attempts(
-            kind, now=now, deadline=now + timeout_s, **more
-        )
-        self.attempt = next(self.plan)
+        self.retries, self.kind = retries, kind
+        self.limits = {"deadline": now + timeout_s, "blocked_until": blocked_until}
+        self.attempt = retries.first(kind, now, **self.limits)
         self.attempts = [self.attempt]
 
     def fail(self, error: RendezvousError, *, after_s: float = 0.0) -> Attempt:
         self.now += self.attempt.pause_s + after_s
-        self.attempt = self.plan.send(Outcome(error, self.now))
+        self.attempt = self.retries.after(
+            self.attempt, error, self.kind, now=self.now, **self.limits
+        )
         self.attempts.append(self.attempt)
         return self.attempt
+
+    def succeed(self):
+        self.retries.succeeded(self.kind, self.attempt)
 
 
 def retries(*endpoints: str, policy: RetryPolicy = POLICY, chance: float = 1.0) -> Retries:
@@ -78,13 +74,6 @@ def test_the_nearest_endpoint_comes_first() -> None:
     for _ in range(3):
         rig = Rig(retries(), CallKind.READ)
         assert rig.attempt == Attempt("a:1", 3.0, 0.0, 1)
-
-
-def test_success_ends_the_plan() -> None:
-    plan = Rig(retries(), CallKind.READ).plan
-    finish(plan, 1.0)
-    with pytest.raises(StopIteration):
-        plan.send(Outcome(None, 1.0))
 
 
 @pytest.mark.parametrize("code", sorted(all_error_classes()))
@@ -267,7 +256,7 @@ def test_an_empty_budget_ends_definite_retries() -> None:
     with pytest.raises(NoLeader):
         Rig(shared, CallKind.READ).fail(NoLeader("none"))
     for _ in range(2):  # each success gives half a token back
-        finish(Rig(shared, CallKind.READ).plan, 0.0)
+        Rig(shared, CallKind.READ).succeed()
     assert Rig(shared, CallKind.READ).fail(NoLeader("none")).number == 2
 
 
@@ -350,5 +339,5 @@ def test_writes_avoid_a_node_that_serves_only_reads() -> None:
     )
     read = Rig(shared, CallKind.READ, now=3.0)
     assert read.attempt.endpoint == "a:1"
-    finish(read.plan, 3.0)
+    read.succeed()
     assert Rig(shared, CallKind.WRITE, now=3.0).attempt.endpoint == "b:1"

@@ -26,7 +26,7 @@ from rendezvous_raft import (
     use_context,
 )
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client._policy import CallKind, Outcome
+from rendezvous_raft.client._policy import CallKind
 from rendezvous_raft.client.relay import OneRound
 from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.errors import WrongShard
@@ -239,12 +239,13 @@ async def test_a_gateway_and_a_node_say_the_same_about_missing_shards(world):
 
 
 def test_a_gateway_reports_a_hand_over_before_its_caller_gives_up():
-    plan = OneRound(["a:1"], awaits_hand_over=True).attempts(CallKind.READ, now=0, deadline=3)
-    ends_s = [next(plan).pause_s]
+    retries, ends_s = OneRound(["a:1"], awaits_hand_over=True), [0.0]
 
     def refuse_all():
+        attempt, error = retries.first(CallKind.READ, 0, 3, None), WrongShard("")
         while True:
-            ends_s.append(ends_s[-1] + plan.send(Outcome(WrongShard(""), ends_s[-1])).pause_s)
+            attempt = retries.after(attempt, error, CallKind.READ, now=ends_s[-1], deadline=3)
+            ends_s.append(ends_s[-1] + attempt.pause_s)
 
     with pytest.raises(WrongShard):
         refuse_all()
