@@ -28,7 +28,6 @@ from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, Resu
 from rendezvous_raft.client._pipeline import Pipeline, StreamCall, timer
 from rendezvous_raft.client.background import Scheduler
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
@@ -57,13 +56,13 @@ _PLAIN_CHANNEL = "grpc._channel"
 
 
 class Connection:
-    """One gRPC channel, and whether it still answers.
+    """One gRPC channel, and whether it still answers. It is the `Link` of its pipeline.
 
     Threads share it without a lock: a lost update only replaces it a little early or late.
     """
 
-    def __init__(self, channel: grpc.Channel, key: tuple[str, int]) -> None:
-        self.channel, self.key = channel, key
+    def __init__(self, owner: Connections, channel: grpc.Channel, key: tuple[str, int]) -> None:
+        self._owner, self.channel, self.key = owner, channel, key
         self.pipeline: Pipeline | None = None
         self.uses = 1
         """Calls in progress, plus one until another connection replaces this one."""
@@ -86,12 +85,42 @@ class Connection:
         return cast("grpc.UnaryUnaryMultiCallable[Message, AnswerT]", stub)
 
     def open_stream(
-        self, method: Method[AnswerT, ResultT], request: Message, metadata: Metadata
+        self, method: Method[AnswerT, ResultT], request: Message
     ) -> StreamCall[AnswerT]:
         """Opens a subscription or watch."""
         open_call = self.channel.unary_stream(method.path, _serialize, method.answer.FromString)
-        call = open_call(request, timeout=STREAM_S_MAX, metadata=metadata or None)
+        call = open_call(request, timeout=STREAM_S_MAX, metadata=self._owner.metadata or None)
         return cast("StreamCall[AnswerT]", call)
+
+    def open_execute(
+        self, batches: Iterator[pb.ExecuteRequest], timeout_s: float
+    ) -> StreamCall[pb.ExecuteResponse]:
+        """Opens a shared stream. Raises `ValueError`, like gRPC, if the connection is closed."""
+        with self._owner.lock:
+            if not self.uses or self._owner.closed.is_set():
+                raise ValueError("the connection is closed")
+            self.uses += 1
+        try:
+            stub = self.channel.stream_stream(
+                EXECUTE_PATH, _serialize, pb.ExecuteResponse.FromString
+            )
+            call = stub(batches, timeout=timeout_s, metadata=self._owner.metadata)
+            return cast("StreamCall[pb.ExecuteResponse]", call)
+        except BaseException:
+            self.release()
+            raise
+
+    def release(self) -> None:
+        """Ends one use of the connection. The last one closes it."""
+        with self._owner.lock:
+            self.uses -= 1
+            if self.uses:
+                return
+            self._owner.open.discard(self)
+        # Closing waits for gRPC's threads, and this may be one of them: the garbage collector ends
+        # an abandoned stream in any thread.
+        with suppress(RuntimeError):  # the process is about to exit
+            threading.Thread(target=self.channel.close, daemon=True).start()
 
     @contextmanager
     def while_current(self, stream: StreamCall[Message]) -> Generator[None]:
@@ -114,12 +143,20 @@ class Connection:
         """Notes that the node answered a call."""
         self._answered_at, self._silent_since = time.monotonic(), math.inf
 
-    def is_dead(self, started_at: float) -> bool:
-        """Returns whether to replace the connection, after a call since `started_at` timed out."""
+    def received(self, response: pb.ExecuteResponse, *, is_first: bool) -> None:
+        """Notes what a response on the shared stream says about the node and its shards."""
+        self.answered()
+        self._owner.node_delay_s = response.delay_ms / 1_000
+        if (is_first or response.HasField("shard_map")) and self._owner.router is not None:
+            self._owner.router.reported(self.key[0], response.shard_map.SerializeToString())
+
+    def timed_out(self, started_at: float) -> None:
+        """Notes that a call since this time got no answer. Replaces a dead connection."""
         if self._answered_at == -math.inf:
-            return False  # gRPC may still be connecting, and another channel would start over
+            return  # gRPC may still be connecting, and another channel would start over
         self._silent_since = max(self._answered_at, min(self._silent_since, started_at))
-        return time.monotonic() - self._silent_since >= SILENCE_S_MAX
+        if time.monotonic() - self._silent_since >= SILENCE_S_MAX:
+            self._owner.forget(self)
 
 
 class Connections:
@@ -141,7 +178,7 @@ class Connections:
         self.reloaded_at = -math.inf
         """Calls that began after this monotonic time use the newest credentials."""
         # Reentrant: the garbage collector may end an abandoned stream while this thread has it.
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
         self._newest: dict[tuple[str, int], Connection] = {}
         """By endpoint and number. Connection 0 carries the shared stream and all short calls.
         Connections 1, 2, … carry up to `LONG_CALLS_PER_CONNECTION` long calls each."""
@@ -160,22 +197,15 @@ class Connections:
         connection = self._newest.get((endpoint, 0))
         if connection is not None and connection.pipeline is not None:
             return connection.pipeline
-        with self._lock:
+        with self.lock:
             connection = self._acquire(endpoint, is_long=False)
-            self.release(connection)
+            connection.release()
             if (
                 connection.pipeline is None
                 and type(connection.channel).__module__ == _PLAIN_CHANNEL
             ):
-                connection.pipeline = Pipeline(endpoint, _Link(self, connection))
+                connection.pipeline = Pipeline(endpoint, connection)
             return connection.pipeline
-
-    def use(self, connection: Connection) -> None:
-        """Begins another use of a connection. Raises `ValueError`, like gRPC, if it is closed."""
-        with self._lock:
-            if not connection.uses or self.closed.is_set():
-                raise ValueError("the connection is closed")
-            connection.uses += 1
 
     @contextmanager
     def connection(self, endpoint: str, *, is_long: bool) -> Generator[Connection]:
@@ -191,16 +221,16 @@ class Connections:
         except grpc.RpcError as error:
             if cast("FailedCall", error).code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                 connection.answered()
-            elif connection.is_dead(started_at):
-                self.forget(connection)
+            else:
+                connection.timed_out(started_at)
             raise
         else:
             connection.answered()
         finally:
-            self.release(connection)
+            connection.release()
 
     def _acquire(self, endpoint: str, *, is_long: bool) -> Connection:
-        with self._lock:
+        with self.lock:
             if self.closed.is_set():
                 raise not_sent()
             key = endpoint, int(is_long)
@@ -210,37 +240,25 @@ class Connections:
                 key = endpoint, key[1] + 1
             connection = self._newest.get(key)
             if connection is None:
-                connection = self._newest[key] = Connection(self._open_channel(endpoint), key)
+                connection = self._newest[key] = Connection(self, self._open_channel(endpoint), key)
                 self.open.add(connection)
             connection.uses += 1
             return connection
 
-    def release(self, connection: Connection) -> None:
-        """Ends one use of a connection. The last one closes it."""
-        with self._lock:
-            connection.uses -= 1
-            if connection.uses:
-                return
-            self.open.discard(connection)
-        # Closing waits for gRPC's threads, and this may be one of them: the garbage collector ends
-        # an abandoned stream in any thread.
-        with suppress(RuntimeError):  # the process is about to exit
-            threading.Thread(target=connection.channel.close, daemon=True).start()
-
     def forget(self, connection: Connection) -> None:
         """Makes later calls open a new connection. Calls in progress stay on the old one."""
-        with self._lock:
+        with self.lock:
             if self._newest.get(connection.key) is not connection:
                 return  # another call did this
             del self._newest[connection.key]
         if connection.pipeline is not None:
             connection.pipeline.retire()
             connection.pipeline = None
-        self.release(connection)
+        connection.release()
 
     def renew(self) -> None:
         """Makes later calls open new connections."""
-        with self._lock:
+        with self.lock:
             for connection in tuple(self._newest.values()):
                 self.forget(connection)
 
@@ -267,7 +285,7 @@ class Connections:
                 self.reload_files()
 
     def _outdate(self) -> None:
-        with self._lock:
+        with self.lock:
             outdated = tuple(self.open)
             self.renew()
         self.reloaded_at = time.monotonic()
@@ -275,56 +293,24 @@ class Connections:
             connection.outdate()
 
     def abandon(self, pid: int) -> None:
-        """Ends the idle streams of a client that was dropped. Safe for the garbage collector."""
-        if pid == os.getpid() and any(one.pipeline for one in tuple(self._newest.values())):
+        """Ends the connections of a client that was dropped. Safe for the garbage collector."""
+        if pid != os.getpid():
+            return
+        if any(one.pipeline for one in tuple(self._newest.values())):
             with suppress(RuntimeError):  # no thread can start, so there is no stream
                 timer.call_soon(self.renew)
+        else:  # gRPC closes a channel to which nothing refers
+            self._newest.clear()
+            self.open.clear()
 
     def close(self) -> None:
         """Closes all connections. Calls in progress fail, and new ones are refused."""
-        with self._lock:
+        with self.lock:
             self.closed.set()
             self._newest.clear()
             connections = list(self.open)
         for connection in connections:
             connection.channel.close()
-
-
-@value
-class _Link:
-    """Gives a pipeline its connection. See `_pipeline.Link`."""
-
-    _connections: Connections
-    _connection: Connection
-
-    def open_execute(
-        self, batches: Iterator[pb.ExecuteRequest], timeout_s: float
-    ) -> StreamCall[pb.ExecuteResponse]:
-        self._connections.use(self._connection)
-        try:
-            open_call = self._connection.channel.stream_stream(
-                EXECUTE_PATH, _serialize, pb.ExecuteResponse.FromString
-            )
-            call = open_call(batches, timeout=timeout_s, metadata=self._connections.metadata)
-            return cast("StreamCall[pb.ExecuteResponse]", call)
-        except BaseException:
-            self.execute_ended()
-            raise
-
-    def execute_ended(self) -> None:
-        self._connections.release(self._connection)
-
-    def answered(self, delay_s: float) -> None:
-        self._connection.answered()
-        self._connections.node_delay_s = delay_s
-
-    def shards_reported(self, message: bytes) -> None:
-        if (router := self._connections.router) is not None:
-            router.reported(self._connection.key[0], message)
-
-    def timed_out(self, started_at: float) -> None:
-        if self._connection.is_dead(started_at):
-            self._connections.forget(self._connection)
 
 
 def _call_if_alive(method: weakref.WeakMethod[Callable[[], None]]) -> None:

@@ -97,17 +97,14 @@ class Link(Protocol):
     def open_execute(
         self, batches: Iterator[pb.ExecuteRequest], timeout_s: float
     ) -> StreamCall[pb.ExecuteResponse]:
-        """Opens a stream. Keeps the connection open until `execute_ended`."""
+        """Opens a stream. Keeps the connection open until `release`."""
         ...
 
-    def execute_ended(self) -> None:
+    def release(self) -> None:
         """A stream has ended."""
 
-    def answered(self, delay_s: float) -> None:
-        """The node has answered a call. At present, it delays writes for so long if it may."""
-
-    def shards_reported(self, message: bytes) -> None:
-        """The node has sent its map, serialized. Empty: it has none."""
+    def received(self, response: pb.ExecuteResponse, *, is_first: bool) -> None:
+        """The node has answered on a stream."""
 
     def timed_out(self, started_at: float) -> None:
         """A call that began at this time got no answer."""
@@ -439,7 +436,7 @@ class Pipeline:
             failure = cast("FailedCall", error)  # its type hides that
         finally:
             self._fail_calls(stream, failure)
-            self._link.execute_ended()
+            self._link.release()
             stream.ended.set()
 
     def _connect(self, stream: _Stream) -> StreamCall[pb.ExecuteResponse] | None:
@@ -463,9 +460,7 @@ class Pipeline:
 
     def _deliver(self, stream: _Stream, response: pb.ExecuteResponse) -> None:
         answered: list[AnyItem] = []
-        self._link.answered(response.delay_ms / 1_000)
-        if not stream.has_answered or response.HasField("shard_map"):
-            self._link.shards_reported(response.shard_map.SerializeToString())
+        self._link.received(response, is_first=not stream.has_answered)
         with self._lock:
             stream.has_answered, stream.takes_series = True, response.takes_series
             for result in response.results:

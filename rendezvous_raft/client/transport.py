@@ -243,7 +243,7 @@ class Transport:
         started_at, is_endless = time.monotonic(), method.name != "SaveSnapshot"
         with self._here().connection(endpoint, is_long=True) as connection:
             with self._explaining_close():
-                call = connection.open_stream(method, request, self.metadata)
+                call = connection.open_stream(method, request)
             try:
                 with connection.while_current(call) if is_endless else nullcontext():
                     yield call

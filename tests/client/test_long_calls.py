@@ -60,6 +60,6 @@ def test_a_stream_that_the_garbage_collector_ends_does_not_wait_for_its_own_thre
     connections = Connections(lambda endpoint: endpoint)
     with ExitStack() as stream:
         connection = stream.enter_context(connections.connection("a:1", is_long=True))
-        with connections._lock:  # as when the collector runs while a call begins
+        with connections.lock:  # as when the collector runs while a call begins
             stream.close()
     assert connection.uses == 1

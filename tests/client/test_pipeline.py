@@ -74,13 +74,10 @@ class Rig:
         self._streams.append(Stream(batches, timeout_s))
         return self._streams[-1]
 
-    def execute_ended(self):
+    def release(self):
         pass
 
-    def shards_reported(self, message: bytes) -> None:
-        pass
-
-    def answered(self, delay_s):
+    def received(self, response, *, is_first):
         pass
 
     def timed_out(self, started_at):
