@@ -9,9 +9,9 @@ import pytest
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _messages, results
+from rendezvous_raft.client import _answers, _messages, results
 from rendezvous_raft.errors import InternalError
-from rendezvous_raft.types import BranchKind, Role, Status, Verdict, WaitOutcome
+from rendezvous_raft.types import BranchKind, Status, WaitOutcome
 
 AT = dt.datetime(2024, 5, 6, 7, 8, 9, 250_000, tzinfo=dt.UTC)
 
@@ -36,7 +36,7 @@ def described() -> pb.DescribeRequestResponse:
 
 
 def test_a_description_is_complete() -> None:
-    assert _messages.described(described()) == results.RequestDescription(
+    assert _messages.DESCRIBE_REQUEST.convert(described()) == results.RequestDescription(
         request_id="r",
         status=Status.OPEN,
         registered_at=AT,
@@ -81,7 +81,9 @@ def test_a_description_is_complete() -> None:
 )
 def test_outcomes(number: types.WaitOutcome.ValueType, outcome: WaitOutcome) -> None:
     answer = pb.WaitRequestResponse(outcome=number, prevented_inconsistency=True, known=True)
-    assert _messages.waited(answer) == results.WaitResult(outcome, True, False, 0.0, 0, (), True)
+    assert _messages.WAIT_REQUEST.convert(answer) == results.WaitResult(
+        outcome, True, False, 0.0, 0, (), True
+    )
 
 
 def test_statuses_by_name() -> None:
@@ -91,70 +93,59 @@ def test_statuses_by_name() -> None:
         regions={"eu": types.STATUS_CLOSED},
         revision=3,
     )
-    assert _messages.checked(answer) == results.CheckResult(
+    assert _messages.CHECK_REQUEST.convert(answer) == results.CheckResult(
         Status.UNKNOWN, {"t": Status.OPEN}, {"eu": Status.CLOSED}, 3
     )
 
 
-def test_every_enum_value_of_the_contract_is_known() -> None:
-    assert len(_messages._STATUSES) == len(types.Status.values()) - 1 == len(Status)
-    outcomes = {*WaitOutcome} - {WaitOutcome.NO_CONTEXT}
-    assert len(_messages._OUTCOMES) == len(types.WaitOutcome.values()) - 1 == len(outcomes)
-    assert len(_messages._BRANCH_KINDS) == len(types.BranchKind.values()) - 1 == len(BranchKind)
-    assert len(_messages._VERDICTS) == len(types.Verdict.values()) == len(Verdict) + 1
-    assert len(_messages._ROLES) == len(admin.Role.values()) - 1 == len(Role)
-    kinds = pb.SubscriptionEventKind.values()
-    assert len(_messages._EVENT_KINDS) == len(kinds) - 1 == len(results.SubscriptionEventKind)
+@pytest.mark.parametrize("members", _answers.ENUMS)
+def test_every_enum_value_of_the_contract_is_known(members) -> None:
+    on_wire = (vars(types) | vars(admin) | vars(pb))[members.__name__]
+    assert {*_answers.ENUMS[members]} == {*on_wire.values()} - {0}
+    assert {*_answers.ENUMS[members].values()} == {*members} - {WaitOutcome.NO_CONTEXT}
 
 
 def test_unknown_values_are_faults() -> None:
     answer = described()
     answer.branches[0].kind = 77  # type: ignore[assignment]
     with pytest.raises(InternalError, match="branch kind: 77"):
-        _messages.described(answer)
+        _messages.DESCRIBE_REQUEST.convert(answer)
     with pytest.raises(InternalError, match="subscription event"):
-        _messages.subscription_events(pb.SubscribeResponse(events=[pb.SubscriptionEvent()]))
+        _messages.SUBSCRIBE.convert(pb.SubscribeResponse(events=[pb.SubscriptionEvent()]))
     tags: dict[str, object] = {"t": 0}
     with pytest.raises(InternalError, match="status"):
-        _messages.checked(pb.CheckRequestResponse(tagged=tags, status=1))  # type: ignore[arg-type]
+        _messages.CHECK_REQUEST.convert(pb.CheckRequestResponse(tagged=tags, status=1))
 
 
 def test_a_role_that_is_not_known_is_none() -> None:
     answer = admin.GetClusterStatusResponse(members=[admin.Member(name="n2")])
-    assert _messages.cluster(answer).role is None
-    assert _messages.cluster(answer).members[0].role is None
+    assert _messages.CLUSTER_STATUS.convert(answer).role is None
+    assert _messages.CLUSTER_STATUS.convert(answer).members[0].role is None
 
 
 @pytest.mark.parametrize(
-    ("convert", "message", "result"),
+    ("message", "result"),
     [
-        (_messages.registered_request, pb.RegisterRequestResponse, results.RegisterRequestResult),
-        (_messages.registered_branch, pb.RegisterBranchResponse, results.RegisterBranchResult),
-        (
-            _messages.registered_branches,
-            pb.RegisterBranchesResponse,
-            results.RegisterBranchesResult,
-        ),
-        (_messages.closed_branch, pb.CloseBranchResponse, results.CloseBranchResult),
-        (_messages.closed_branches, pb.CloseBranchesResponse, results.CloseBranchesResult),
-        (_messages.waited, pb.WaitRequestResponse, results.WaitResult),
-        (_messages.checked, pb.CheckRequestResponse, results.CheckResult),
-        (_messages.checked_by_regions, pb.CheckRequestByRegionsResponse, results.RegionStatuses),
-        (_messages.dependencies, pb.FetchDependenciesResponse, results.Dependencies),
-        (_messages.described, pb.DescribeRequestResponse, results.RequestDescription),
-        (_messages.listed, pb.ListRequestsResponse, results.RequestPage),
-        (_messages.cluster, admin.GetClusterStatusResponse, results.ClusterDescription),
-        (_messages.digest, admin.GetDigestResponse, results.DigestResult),
-        (_messages.snapshot, admin.TakeSnapshotResponse, results.SnapshotResult),
-        (_messages.snapshot_part, admin.SaveSnapshotResponse, results.SnapshotPart),
+        (pb.RegisterRequestResponse, results.RegisterRequestResult),
+        (pb.RegisterBranchResponse, results.RegisterBranchResult),
+        (pb.RegisterBranchesResponse, results.RegisterBranchesResult),
+        (pb.CloseBranchResponse, results.CloseBranchResult),
+        (pb.CloseBranchesResponse, results.CloseBranchesResult),
+        (pb.WaitRequestResponse, results.WaitResult),
+        (pb.CheckRequestResponse, results.CheckResult),
+        (pb.CheckRequestByRegionsResponse, results.RegionStatuses),
+        (pb.FetchDependenciesResponse, results.Dependencies),
+        (pb.DescribeRequestResponse, results.RequestDescription),
+        (pb.ListRequestsResponse, results.RequestPage),
+        (admin.GetClusterStatusResponse, results.ClusterDescription),
+        (admin.GetDigestResponse, results.DigestResult),
+        (admin.TakeSnapshotResponse, results.SnapshotResult),
+        (admin.SaveSnapshotResponse, results.SnapshotPart),
     ],
 )
-def test_results_have_the_fields_of_the_contract(
-    convert: object, message: type, result: type
-) -> None:
+def test_results_have_the_fields_of_the_contract(message: type, result: type) -> None:
     """A field added to the contract is to be added here too."""
     assert set(result.__slots__) == {field.name for field in message.DESCRIPTOR.fields}
-    assert callable(convert)
 
 
 def test_a_bare_event_of_an_older_node_is_understood() -> None:
@@ -165,10 +156,10 @@ def test_a_bare_event_of_an_older_node_is_understood() -> None:
         locator=b"k",
         revision=7,
     )
-    (found,) = _messages.subscription_events(
+    (found,) = _messages.SUBSCRIBE.convert(
         pb.SubscribeResponse.FromString(event.SerializeToString())
     )
-    assert [found] == _messages.subscription_events(pb.SubscribeResponse(events=[event]))
+    assert [found] == _messages.SUBSCRIBE.convert(pb.SubscribeResponse(events=[event]))
 
 
 @pytest.mark.parametrize(
@@ -184,5 +175,5 @@ def test_a_bare_event_of_an_older_node_is_understood() -> None:
 def test_the_status_of_an_older_node_decides_whether_it_is_ready(
     fields: dict, failed: tuple
 ) -> None:
-    status = _messages.cluster(admin.GetClusterStatusResponse(**fields))
+    status = _messages.CLUSTER_STATUS.convert(admin.GetClusterStatusResponse(**fields))
     assert (status.ready, status.failed_checks) == (not failed, failed)

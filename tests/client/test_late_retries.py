@@ -1,5 +1,7 @@
 """A retry that has no time left must not replace the error that explains the failure."""
 
+from __future__ import annotations
+
 import time
 from types import SimpleNamespace
 
