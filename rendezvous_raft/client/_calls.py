@@ -179,7 +179,7 @@ class Call(Generic[AnswerT, ResultT]):
 
     def prepare(self, attempt: Attempt, now: float) -> float:
         """Writes the remaining times into the request; returns the attempt's timeout in seconds."""
-        attempt_s = max(attempt.deadline - now, 0.001)
+        attempt_s = attempt.deadline - now if attempt.deadline > now + 0.001 else 0.001
         elapsed_s = 0.0 if attempt.number == 1 else now - self._started_at
         if self.await_registration_s is not None:
             left_s = max(0.0, self.await_registration_s - elapsed_s)

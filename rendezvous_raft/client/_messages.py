@@ -101,9 +101,11 @@ def draft_of(
         branch_ids.append(branch_id if type(branch_id) is str else _as_text(branch_id))
         names = () if regions is None else tuple(check_names("regions", regions))
         in_zone = ((session and session.zone) if zone is None else zone) or ""
-        fields = service or "", names, None, tag or "", in_zone, parent or "", monitored
         may_cache = type(locator) is bytes and len(locator) <= LOCATOR_BYTES_MAX
-        shapes.append((_shape if may_cache else _shape.__wrapped__)(*fields, locator or b""))
+        shape = (_shape if may_cache else _shape.__wrapped__)(
+            service or "", names, None, tag or "", in_zone, parent or "", monitored, locator or b""
+        )
+        shapes.append(shape)
     request_id = request_id if type(request_id) is str else _as_text(request_id)
     return Draft(request_id, tuple(branch_ids), tuple(shapes), is_single)
 
@@ -169,7 +171,7 @@ def check_size(request: Message | Draft) -> int:
     """
     if isinstance(request, Draft):
         ids = (request.request_id + "".join(request.branch_ids)).encode()
-        size_bytes = len(ids) + sum(map(len, request.shapes)) + 16 * len(request.shapes)  # at most
+        size_bytes = len(ids) + len(b"".join(request.shapes)) + 16 * len(request.shapes)  # at most
         return size_bytes if size_bytes < REQUEST_BYTES_MAX else check_size(request.message())
     size_bytes = request.ByteSize()
     if size_bytes <= REQUEST_BYTES_MAX:

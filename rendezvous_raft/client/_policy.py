@@ -271,7 +271,7 @@ class Retries:
             # If the node does not answer, the second half is left for another endpoint.
             attempt_s = min(attempt_s, (deadline - blocked_until) / 2)
             start = max(start, blocked_until)
-        return min(deadline, start + attempt_s)
+        return deadline if deadline - start < attempt_s else start + attempt_s
 
     def _may_retry(self, kind: CallKind, error: RendezvousError, now: float) -> bool:
         if isinstance(error, VisibilityUnknown):

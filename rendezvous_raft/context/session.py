@@ -636,9 +636,13 @@ class Session:
             progress.cluster_identity = cluster_identity
         elif cluster_identity not in ("", progress.cluster_identity):
             return False
-        if revision > progress.min_revision:
-            progress.min_revision = min(revision, REVISION_MAX)
-        progress.others_revision = max(progress.others_revision, min(revision, REVISION_MAX))
+        # Every answer passes here, and `min` and `max` are slow in Python 3.11.
+        if revision > REVISION_MAX:  # noqa: PLR1730
+            revision = REVISION_MAX
+        if revision > progress.min_revision:  # noqa: PLR1730
+            progress.min_revision = revision
+        if revision > progress.others_revision:  # noqa: PLR1730
+            progress.others_revision = revision
         return True
 
 

@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import Callable
 from functools import lru_cache
+from io import BytesIO
 
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
 
@@ -15,6 +16,9 @@ _TO_DIGITS = _CROCKFORD.encode() * 8
 """Turns a byte into the digit of its five lowest bits."""
 _ULID_LEN = 26
 _TIME_LEN = 10
+_RANDOM_LEN = _ULID_LEN - _TIME_LEN
+_IDS_PER_DRAW = 48
+"""Each draw of random bytes is a system call, during which other threads take the GIL."""
 _FOREIGN = re.compile(ID_ALPHABET.replace("[", "[^", 1))
 
 
@@ -46,6 +50,9 @@ class IdFactory:
         self._now_ms = now_ms
         self._chance = chance
         self._time: tuple[int, str] = (0, _time_text(0))
+        self._drawn = 0, 0, BytesIO()
+        """The millisecond and the process of the last draw, and its unused digits. The digits are
+        valid only there and then, because a fork or an image of the machine has a copy."""
 
     def request_id(self) -> str:
         """Returns a new request id."""
@@ -61,7 +68,12 @@ class IdFactory:
         if now_ms > last_ms:
             text = _time_text(now_ms)
             self._time = (now_ms, text)
-        return text + self._chance(_ULID_LEN - _TIME_LEN).translate(_TO_DIGITS).decode()
+        drawn_ms, pid, unused = self._drawn
+        if now_ms != drawn_ms or pid != os.getpid() or not (digits := unused.read(_RANDOM_LEN)):
+            unused = BytesIO(self._chance(_RANDOM_LEN * _IDS_PER_DRAW).translate(_TO_DIGITS))
+            digits = unused.read(_RANDOM_LEN)
+            self._drawn = now_ms, os.getpid(), unused
+        return text + digits.decode()
 
 
 def _time_text(time_ms: int) -> str:

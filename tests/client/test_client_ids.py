@@ -1,7 +1,11 @@
 from __future__ import annotations
 
+import os
 import re
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,3 +42,25 @@ def test_time_in_ids_never_goes_back() -> None:
 def test_the_encoding_is_that_of_ulids() -> None:
     ids = IdFactory(now_ms=lambda: 1_469_918_176_385, chance=lambda size: b"\xff" * size)
     assert ids.request_id() == "01ARYZ6S41" + "Z" * 16
+
+
+@pytest.mark.parametrize("is_fork", [True, False], ids=["fork", "restored image"])
+def test_a_copy_of_the_process_repeats_no_id(monkeypatch, is_fork) -> None:
+    """A deep copy stands in for the memory. Neither kind of copy has to run Python's hooks."""
+    now_ms = 7
+    original = IdFactory(now_ms=lambda: now_ms)
+    original.request_id()
+    copy = deepcopy(original)
+    taken = original.request_id()
+    if is_fork:
+        monkeypatch.setattr(os, "getpid", lambda: -1)
+    else:
+        now_ms = 6  # the time in the id stays 7
+    assert copy.request_id() != taken
+
+
+def test_threads_get_different_ids() -> None:
+    ids = IdFactory(now_ms=lambda: 7)
+    with ThreadPoolExecutor(8) as threads:
+        made = threads.map(lambda _: {ids.request_id() for _ in range(5_000)}, range(8))
+    assert len(set().union(*made)) == 40_000
