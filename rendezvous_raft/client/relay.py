@@ -15,10 +15,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.client import _calls, _messages, checks
-from rendezvous_raft.client._answers import seconds_of
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._connections import Metadata
 from rendezvous_raft.client._errors import error_from_failure
+from rendezvous_raft.client._messages import seconds_of
 from rendezvous_raft.client._pipeline import hurry
 from rendezvous_raft.client._policy import ANY, MAP_KEY, Retries, RetryPolicy
 from rendezvous_raft.client._shards import Router, shard_named_by

@@ -9,7 +9,7 @@ import pytest
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _answers, _messages, results
+from rendezvous_raft.client import _messages, results
 from rendezvous_raft.errors import InternalError
 from rendezvous_raft.types import BranchKind, Status, WaitOutcome
 
@@ -98,11 +98,11 @@ def test_statuses_by_name() -> None:
     )
 
 
-@pytest.mark.parametrize("members", _answers.ENUMS)
+@pytest.mark.parametrize("members", _messages.ENUMS)
 def test_every_enum_value_of_the_contract_is_known(members) -> None:
     on_wire = (vars(types) | vars(admin) | vars(pb))[members.__name__]
-    assert {*_answers.ENUMS[members]} == {*on_wire.values()} - {0}
-    assert {*_answers.ENUMS[members].values()} == {*members} - {WaitOutcome.NO_CONTEXT}
+    assert {*_messages.ENUMS[members]} == {*on_wire.values()} - {0}
+    assert {*_messages.ENUMS[members].values()} == {*members} - {WaitOutcome.NO_CONTEXT}
 
 
 def test_unknown_values_are_faults() -> None:
