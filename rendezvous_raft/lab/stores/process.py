@@ -97,8 +97,16 @@ class StoreProcess:
         await self._child.stop(number=self._stop_signal)
 
     async def kill(self) -> None:
-        """Kills the server at once, like a crash."""
+        """Kills the server at once, like a crash, and waits until its children have noticed.
+
+        PostgreSQL refuses to start while a backend of the killed server holds the shared memory.
+        """
+        self._child.send_signal(signal.SIGSTOP)  # so that it starts no further child
+        children = _children_of(self.pid) if self._child.running else []
         await self._child.stop(number=signal.SIGKILL)
+        deadline = time.monotonic() + READY_TIMEOUT_S
+        while any(map(_parent_of, children)) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(READY_POLL_INTERVAL_S)
 
     async def wait(
         self, is_ready: Callable[[], Awaitable[bool]], timeout_s: float = READY_TIMEOUT_S
@@ -114,6 +122,20 @@ class StoreProcess:
     def log_tail(self) -> str:
         """Returns the last lines that the server has written to its log."""
         return self._child.log_tail()
+
+
+def _children_of(pid: int) -> list[Path]:
+    """Returns the directories of the children in /proc. Empty on a system without /proc."""
+    return [process for process in Path("/proc").glob("[0-9]*") if _parent_of(process) == pid]
+
+
+def _parent_of(process: Path) -> int | None:
+    """Returns the pid of the parent, or None if the process has ended."""
+    try:
+        state, parent, *_ = (process / "stat").read_bytes().rpartition(b")")[2].split()
+    except (OSError, ValueError):
+        return None
+    return None if state == b"Z" else int(parent)
 
 
 async def accepts_connections(port: int) -> bool:
