@@ -14,7 +14,7 @@ from dataclasses import astuple, dataclass, replace
 from enum import Enum
 from functools import cache, lru_cache, partial
 from operator import attrgetter
-from types import NoneType
+from types import NoneType, SimpleNamespace
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -283,7 +283,9 @@ def result_of(kind: type[ResultT], message: Message) -> ResultT:
 @cache
 def _plan(kind: type) -> tuple[_Convert, list[tuple[int, _Convert, str]]]:
     """Returns a reader of all fields, and the conversions, with a name if a field is optional."""
-    hints = get_type_hints(kind, localns={"SecurityStatus": object})  # imported only when needed
+    # `SecurityStatus` is imported only when needed, and freezegun replaces the class `datetime`.
+    names = {"SecurityStatus": object, "dt": SimpleNamespace(datetime=Timestamp)}
+    hints = get_type_hints(kind, localns=names)
     conversions: list[tuple[int, _Convert, str]] = []
     for place, (name, hint) in enumerate(hints.items()):
         is_optional = NoneType in get_args(hint)
@@ -397,7 +399,7 @@ def _unannounced(names: Any) -> tuple[results.UnannouncedName, ...]:
 
 
 _name = lru_cache(maxsize=64)(results.UnannouncedName)
-_BY_TYPE: dict[type, _Convert] = {str: str, float: seconds_of, dt.datetime: time_of}
+_BY_TYPE: dict[type, _Convert] = {str: str, float: seconds_of, Timestamp: time_of}
 _BY_NAME: dict[str, _Convert] = {
     "cluster_identity": identity_text,
     "unannounced": _unannounced,

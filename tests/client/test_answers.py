@@ -177,3 +177,12 @@ def test_the_status_of_an_older_node_decides_whether_it_is_ready(
 ) -> None:
     status = _messages.CLUSTER_STATUS.convert(admin.GetClusterStatusResponse(**fields))
     assert (status.ready, status.failed_checks) == (not failed, failed)
+
+
+def test_times_arrive_while_the_application_has_replaced_datetime(monkeypatch) -> None:
+    """The subclass stands in for that of freezegun."""
+    answer = described()
+    _messages._plan.cache_clear()
+    monkeypatch.setattr(dt, "datetime", type("FakeDatetime", (dt.datetime,), {}))
+    found = _messages.DESCRIBE_REQUEST.convert(answer)
+    assert found.registered_at == found.branches[0].regions[0].closed_at == AT
