@@ -138,6 +138,11 @@ def error_from_stream(call: FailedCall, endpoint: str, age_s_max: float) -> Rend
     return error
 
 
+def has_lost_connection(call: FailedCall, error: RendezvousError) -> bool:
+    """Returns whether a stream has ended with this error because its open connection broke."""
+    return type(error) is Unavailable and _CODE not in _text_metadata(call.trailing_metadata())
+
+
 def error_from_broken_stream(
     call: FailedCall | None, kind: CallKind, endpoint: str, *, was_sent: bool, has_answered: bool
 ) -> RendezvousError:

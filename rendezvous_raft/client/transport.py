@@ -39,7 +39,12 @@ from rendezvous_raft.client._connections import (
     Metadata,
     not_sent,
 )
-from rendezvous_raft.client._errors import FailedCall, error_from_call, error_from_stream
+from rendezvous_raft.client._errors import (
+    FailedCall,
+    error_from_call,
+    error_from_stream,
+    has_lost_connection,
+)
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
 from rendezvous_raft.client._pipeline import Item, Loop, Pipeline, StreamCall, call_in
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
@@ -241,14 +246,20 @@ class Transport:
     ) -> Generator[StreamCall[AnswerT]]:
         """Opens a stream, and translates its errors. Ends an endless one for new TLS files."""
         started_at, is_endless = time.monotonic(), method.name != "SaveSnapshot"
-        with self._here().connection(endpoint, is_long=True) as connection:
+        connections = self._here()
+        with connections.connection(endpoint, is_long=True) as connection:
             with self._explaining_close():
                 call = connection.open_stream(method, request)
             try:
                 with connection.while_current(call) if is_endless else nullcontext():
                     yield call
             except grpc.RpcError as failure:
-                error = error_from_stream(cast("FailedCall", failure), endpoint, STREAM_S_MAX)
+                failed = cast("FailedCall", failure)
+                error = error_from_stream(failed, endpoint, STREAM_S_MAX)
+                if has_lost_connection(failed, error):
+                    # gRPC ends the calls first, and may still give the next one the same socket.
+                    # Other calls retry, but a stream would report the one failure twice.
+                    connections.forget(connection)
                 self.excuse_refusal(error, started_at)
                 if is_endless and connection.is_outdated and not self.closed:
                     # As at the maximum age: callers know this error, and it blames no endpoint.

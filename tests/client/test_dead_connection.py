@@ -7,15 +7,17 @@ import gc
 import math
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, suppress
+from unittest.mock import Mock
 
+import grpc
 import pytest
 from balancer import Balancer
-from fake_node import FakeNode, Hang
-from twins import OpenClient, call
+from fake_node import ChannelFault, FakeNode, Hang
+from twins import OpenClient, call, collect
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client import AsyncClient, RetryPolicy, _connections, transport
-from rendezvous_raft.errors import Disconnected, Unavailable
+from rendezvous_raft.errors import DeadlineExceeded, Disconnected, Unavailable, Unreachable
 
 SECONDS = 40.0
 """Timeout of every wait. Without a ping timeout, gRPC needs more than 60 s."""
@@ -82,7 +84,8 @@ async def test_calls_with_short_timeouts_find_a_new_connection_together(
     allow_silence(0.1)
     async with asyncio.timeout(SECONDS):
         while balancer.opened == 1:
-            with suppress(Disconnected):
+            # On a busy machine, the timeout can pass before the call is sent.
+            with suppress(Disconnected, DeadlineExceeded):
                 await call(client, "register_request", "r2", timeout=0.04)
     await call(client, "register_request", "r3")
 
@@ -146,3 +149,36 @@ async def test_a_subscription_notices_that_its_connection_is_dead(
                 await anext(events)
         async with aclosing(client.subscribe("s")) as events:
             await anext(events)
+
+
+@pytest.mark.parametrize("method", ["subscribe", "watch_request"])
+@pytest.mark.parametrize(
+    ("end", "connections"),
+    [
+        pytest.param(ChannelFault(grpc.StatusCode.UNAVAILABLE), 2, id="broken"),
+        pytest.param(Unavailable("no leader"), 1, id="ended-by-the-node"),
+    ],
+)
+async def test_only_a_broken_stream_makes_the_next_one_use_a_new_connection(
+    node, balancer, open_client, method, end, connections
+):
+    """The fault stands in for the moment in which gRPC has ended a call, but keeps its socket."""
+    client = open_client(balancer)
+    node.stream_end = end
+    for _ in range(2):
+        with pytest.raises(Unavailable):
+            await collect(client, method, "name")
+    assert balancer.opened == connections
+
+
+async def test_streams_that_cannot_connect_share_a_channel_and_so_its_backoff(
+    node, open_client, monkeypatch
+):
+    opened = Mock(wraps=grpc.insecure_channel)
+    monkeypatch.setattr(grpc, "insecure_channel", opened)
+    await node.stop()
+    client = open_client(node)
+    for _ in range(2):
+        with pytest.raises(Unreachable):
+            await collect(client, "subscribe", "s")
+    assert opened.call_count == 1
