@@ -392,14 +392,20 @@ async def test_blocks_of_interleaved_generators_may_end_in_any_order() -> None:
     assert current_context() is None
 
 
+def sessions_in_memory(request_id):
+    """Counts those of one request, because the garbage of other tests holds sessions too."""
+    sessions = [found for found in gc.get_objects() if type(found) is Session]
+    return sum(session.request_id == request_id for session in sessions)
+
+
 async def test_a_chain_of_requests_does_not_grow_in_memory() -> None:
     """Each starts the next one before its own block ends."""
 
     async def start(left: int) -> asyncio.Task[Any] | int:
-        with use_context(RendezvousContext("r")):
+        with use_context(RendezvousContext("chained")):
             if left:
                 return asyncio.create_task(start(left - 1))
-            return sum(type(found) is Session for found in gc.get_objects())
+            return sessions_in_memory("chained")
 
     found = await start(100)
     while isinstance(found, asyncio.Task):
@@ -503,8 +509,7 @@ def test_blocks_that_end_elsewhere_do_not_pile_up() -> None:
         stream: Any = messages()
         next(stream)
         copy_context().run(stream.close)
-    kept = [session for session in gc.get_objects() if type(session) is Session]
-    assert sum(session.request_id == "piled-up" for session in kept) <= 2
+    assert sessions_in_memory("piled-up") <= 2
     assert current_context() is None  # leaves the last block, which the next test would inherit
 
 
