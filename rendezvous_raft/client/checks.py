@@ -148,7 +148,12 @@ def check_seconds(name: str, value: Seconds) -> float:
         InvalidArgument: It is negative, not a number, or longer than `SECONDS_MAX`.
     """
     number = value.total_seconds() if isinstance(value, dt.timedelta) else value
-    if not 0 <= number <= SECONDS_MAX:
+    try:
+        is_in_range = 0 <= number <= SECONDS_MAX
+    except TypeError:
+        reason = f"must be a number of seconds or a timedelta, not {type(value).__name__}"
+        raise InvalidArgument.for_field(name, reason) from None
+    if not is_in_range:
         raise InvalidArgument.for_field(name, f"must be 0 to {SECONDS_MAX} seconds")
     return float(number)
 

@@ -82,3 +82,10 @@ async def test_a_service_is_named_in_one_way(node: FakeNode, open_client: OpenCl
     with pytest.raises(InvalidArgument, match=r"^service: "):
         await call(open_client(node), "wait_request", "r", service="a", services=["b"])
     assert not node.received
+
+
+@pytest.mark.parametrize("name", ["register_request", "wait_request"])
+async def test_a_timeout_that_is_text_is_refused_by_its_name(node, open_client, name):
+    with pytest.raises(InvalidArgument, match=r"timeout.*seconds or a timedelta, not str"):
+        await call(open_client(node), name, "r", timeout="1")
+    assert not node.received
