@@ -43,9 +43,7 @@ def make_due_change(raft: Raft) -> None:
 
     It is called in every turn, so it is cheap when nothing is due.
     """
-    if not raft.is_leader or not (
-        raft.has_member_news or raft.join_requests or not raft.membership.is_settled()
-    ):
+    if not raft.is_leader or not raft.has_member_work:
         return
     if raft.why_no_change() is not None:
         return

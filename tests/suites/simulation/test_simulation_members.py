@@ -168,3 +168,32 @@ def test_one_that_was_removed_disturbs_nobody() -> None:
         assert standing(world, gone.name) is None
         assert world.leader() is leader
         assert leader.running.raft.term == term
+
+
+@pytest.mark.parametrize("slow_by_s", [0.0, 0.07])
+@pytest.mark.parametrize("way", ["new", "added again", "emptied", "non-voter"])
+def test_a_member_gets_its_vote_while_nobody_writes(way, slow_by_s):
+    """With slow voters, the member has the whole log before the leader commits its seat."""
+    for seed in range(4):
+        with cluster(seed, spares=1, ends_well=False) as world:
+            world.advance(2.0)
+            leader = world.leader()
+            host = followers(world)[-1 if way in ("new", "non-voter") else 0]
+            for other in followers(world):
+                if other is not host:
+                    world.network.link(other.name, leader.name).slow_by_s = slow_by_s
+            if way == "emptied":
+                host.kill(power=True)
+                host.rejoin()
+            if way == "added again":
+                order(leader, RemoveMember(NodeName(host.name)))
+            else:
+                host.start()
+            if way == "non-voter":
+                order(leader, AddMember(replace(host.config, standing=Standing.NON_VOTER)))
+            world.advance(3.0)
+            if way != "emptied":
+                order(leader, AddMember(replace(host.config, standing=Standing.JOINING)))
+            world.advance(5.0)
+            assert standing(world, host.name) is Standing.VOTER, seed
+            assert leader.running.raft.is_resting, seed

@@ -302,6 +302,11 @@ class Raft:
         return self.commit_index >= self._state.noop_index
 
     @property
+    def has_member_work(self) -> bool:
+        """Whether a leader may have to change the members by itself (`member_changes.py`)."""
+        return self.has_member_news or bool(self.join_requests) or not self.membership.is_settled()
+
+    @property
     def is_resting(self) -> bool:
         """Whether only heartbeats are expected, so that `tick` is enough when a timer rings."""
         return self._rests if self.is_leader else self.leader is not None
@@ -861,7 +866,8 @@ class Raft:
             needs_replies |= bool(progress.preference)  # `preferred_leader.py` judges by them
             silent_s = max(silent_s, now_s - progress.heard_s)
         is_idle &= silent_s < 3 * pause_s
-        self._rests = is_idle and not needs_replies
+        # Turns time the catch-up of a joining member, so rare turns would make it look slow.
+        self._rests = is_idle and not needs_replies and not self.has_member_work
         if self._rests and silent_s < 1.5 * pause_s:
             for peer in self.peers:
                 self._send_commit(peer)
