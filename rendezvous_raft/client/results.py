@@ -390,7 +390,7 @@ class MemberDescription:
     """Whether the member votes. None: the answering node does not say."""
     raft_address: str
     problem: str = ""
-    """Why the answering node has no connection to the member. Empty while it has one."""
+    """Why the answering node cannot reach the member. Empty while it can."""
 
 
 @dataclass(frozen=True, slots=True)

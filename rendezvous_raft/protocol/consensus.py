@@ -59,7 +59,7 @@ class MemberStatus:
     standing: Standing = Standing.VOTER
     raft_address: str = ""
     problem: str | None = None
-    """Why this node has no connection to the member, if it knows."""
+    """Why this node cannot reach the member, if it knows."""
     silent_s: float | None = None
     """For how long the member has not answered this leader, once that exceeds an election timeout.
     The connections of a frozen process stay open."""

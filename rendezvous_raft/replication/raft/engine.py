@@ -73,7 +73,11 @@ from rendezvous_raft.replication.raft.log.metadata import (
 )
 from rendezvous_raft.replication.raft.log.payloads import membership_row
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile, encode_snapshot
-from rendezvous_raft.replication.raft.member_changes import before_the_change, change_members
+from rendezvous_raft.replication.raft.member_changes import (
+    before_the_change,
+    change_members,
+    check_remaining_majority,
+)
 from rendezvous_raft.replication.raft.preferred_leader import PreferredLeader
 from rendezvous_raft.replication.raft.read_barriers import ReadBarriers
 from rendezvous_raft.replication.raft.rules.journal import Journal
@@ -583,6 +587,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         """See `Replicator.change_membership`."""
         self._check_running()
         if isinstance(change, RemoveMember) and change.name == self._self.name:
+            if self._raft.is_leader:
+                check_remaining_majority(self._raft, change.name)
             with before_the_change():
                 await self.transfer_leadership(None, deadline_s=deadline_s)
         await change_members(self._raft, change, deadline_s)

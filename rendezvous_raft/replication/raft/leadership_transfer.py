@@ -8,10 +8,10 @@ from rendezvous_raft.types import NodeName
 
 
 def choose_successor(raft: Raft, target: NodeName | None) -> NodeName:
-    """Returns the requested follower, or the connected voter that has most of the log.
+    """Returns the requested follower, or the reachable voter that has most of the log.
 
     Raises:
-        Unavailable: this node is not the leader, or the follower is not connected.
+        Unavailable: this node is not the leader, or cannot reach the follower.
         InvalidArgument: `target` is not another member, or has no vote.
     """
     if not raft.is_leader:
@@ -22,7 +22,11 @@ def choose_successor(raft: Raft, target: NodeName | None) -> NodeName:
         raise errors.InvalidArgument.for_field("target", f"{target!r} has no vote")
     candidates = [v for v in raft.voters if target in (None, v) and raft.is_reachable(v)]
     if not candidates:
-        raise errors.Unavailable("the follower is not connected; nothing was changed")
+        raise errors.Unavailable(
+            f"the leader cannot reach {target or 'another voter'}; nothing was changed",
+            leader=raft.leader,
+            details={"next": "`rendezvous cluster members` shows which voters answer"},
+        )
     return max(candidates, key=lambda voter: (raft.progress[voter].match_index, voter))
 
 

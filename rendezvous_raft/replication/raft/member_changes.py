@@ -33,7 +33,7 @@ from rendezvous_raft.replication.raft.links.messages import split_address
 from rendezvous_raft.replication.raft.log.files import DiskFull, StorageError
 from rendezvous_raft.replication.raft.rules.progress import Mode
 from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.types import Standing
+from rendezvous_raft.types import NodeName, Standing
 
 # Changes that the leader makes by itself
 
@@ -217,7 +217,7 @@ async def _propose(raft: Raft, change: MembershipChange, deadline_s: float) -> i
     while True:
         if not raft.is_leader:
             raise errors.Unavailable("this node is not the leader; ask it", leader=raft.leader)
-        reason = raft.why_no_change()
+        reason = raft.why_no_change() or _why_removal_waits(raft, change)
         if reason is None:
             membership = membership_after(raft, change)
             if membership is None:
@@ -253,7 +253,7 @@ def membership_after(raft: Raft, change: MembershipChange) -> Membership | None:
     if change.name == raft.name:
         raise errors.Unavailable("the leader cannot remove itself", leader=raft.leader)
     if member.standing is Standing.VOTER:
-        _check_remaining_majority(raft, change.name)
+        check_remaining_majority(raft, change.name)
     return membership.without(change.name)
 
 
@@ -316,13 +316,39 @@ def _location(member: MemberConfig) -> tuple[str, ...]:
     return (member.region, member.raft_address, member.grpc_address, member.http_address)
 
 
-def _check_remaining_majority(raft: Raft, leaving: str) -> None:
-    """Raises `Unavailable` if the cluster could not commit anything without this voter."""
-    staying = [voter for voter in raft.voters if voter != leaving]
-    reachable = 1 + sum(raft.is_reachable(voter) for voter in staying)
-    needed = (len(staying) + 1) // 2 + 1
-    if reachable < needed:
-        raise errors.Unavailable(
-            f"without {leaving!r} only {reachable} of {len(staying) + 1} voters are reachable, but"
-            f" {needed} are needed; nothing was changed"
+def check_remaining_majority(raft: Raft, leaving: str) -> None:
+    """Raises `Unavailable` if this leader's cluster could commit nothing without a voter."""
+    staying = _staying(raft, leaving)
+    missing = [name for name in staying if name != raft.name and not raft.is_reachable(name)]
+    reachable, needed = len(staying) - len(missing), len(staying) // 2 + 1
+    if reachable >= needed:
+        return
+    why, next_step = f"{leaving!r} is the last voter", "add another voter first"
+    if staying:
+        why = (
+            f"without {leaving!r} only {reachable} of {len(staying)} voters are reachable, but"
+            f" {needed} are needed"
         )
+        next_step = f"first restart or remove {', '.join(missing)}, which the leader cannot reach"
+    raise errors.Unavailable(
+        f"{why}; nothing was changed", leader=raft.leader, details={"next": next_step}
+    )
+
+
+def _why_removal_waits(raft: Raft, change: MembershipChange) -> str | None:
+    """Returns why a new leader cannot judge a removal yet, or None if it can.
+
+    During the first election timeout of a term, a frozen voter does not count as silent.
+    """
+    if isinstance(change, AddMember) or change.name not in raft.voters:
+        return None
+    staying = _staying(raft, change.name)
+    others = [name for name in staying if name != raft.name and raft.is_reachable(name)]
+    unheard = [name for name in others if not raft.progress[name].acked_round]
+    if unheard and 1 + len(others) - len(unheard) <= len(staying) // 2:
+        return f"the new leader has no answer from {', '.join(unheard)} yet"
+    return None
+
+
+def _staying(raft: Raft, leaving: str) -> list[NodeName]:
+    return [voter for voter in (raft.name, *raft.voters) if voter != leaving]

@@ -98,8 +98,9 @@ def _member_status(
             role = Role.LEADER
         elif raft.is_leader:
             role, match_index = Role.FOLLOWER, raft.progress[other.name].match_index
-            since_s = raft.clock() - raft.progress[other.name].heard_s
-            silent_s = round(since_s, 3) if since_s > raft.timers.election_max_s else None
+            silent_s = raft.silent_s(other.name)
+            if connected and silent_s is not None:
+                problem = f"{other.raft_address}: connected, but no answer for {silent_s:.0f} s"
     return MemberStatus(
         name=other.name,
         region=other.region,

@@ -10,6 +10,7 @@ from membership_bugs import changes_come_before_the_term_has_begun
 
 from chaos.simulation.host import Host
 from chaos.simulation.world import World
+from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.protocol.membership import AddMember, MembershipChange, RemoveMember
 from rendezvous_raft.types import NodeName, Standing
@@ -197,3 +198,56 @@ def test_a_member_gets_its_vote_while_nobody_writes(way, slow_by_s):
             world.advance(5.0)
             assert standing(world, host.name) is Standing.VOTER, seed
             assert leader.running.raft.is_resting, seed
+
+
+@pytest.mark.parametrize("leaving", ["leader", "follower"])
+def test_a_removal_that_needs_a_frozen_voter_is_refused(leaving):
+    with cluster() as world:
+        leader, follower, frozen = world.leader(), *followers(world)
+        frozen.stop()
+        world.advance(1.0)
+        (shown,) = (one for one in leader.running.engine.status().members if one.problem)
+        assert (shown.name, shown.connected) == (frozen.name, True)
+        outcome = order(leader, RemoveMember((leader if leaving == "leader" else follower).name))
+        world.advance(2.0)
+        assert type(outcome[0]) is Unavailable
+        assert frozen.name in outcome[0].details["next"]
+        assert world.leader() is leader
+        outcome = order(leader, RemoveMember(frozen.name))
+        world.advance(1.0)
+        assert outcome == [None]
+
+
+def test_a_new_leader_does_not_count_on_its_frozen_predecessor():
+    with cluster() as world:
+        frozen, *others = world.leader(), *followers(world)
+        frozen.stop()
+        while not any(host.is_leader for host in others):
+            world.advance(0.01)
+        follower, leader = sorted(others, key=lambda host: host.is_leader)
+        outcome = order(leader, RemoveMember(follower.name))
+        world.advance(2.0)
+        assert type(outcome[0]) is Unavailable
+        assert leader.is_leader
+
+
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_leader_does_not_hand_over_to_a_frozen_voter(place):
+    with cluster() as world:
+        leader, others = world.leader(), followers(world)
+        others.pop(place).stop()
+        world.advance(1.0)
+        deadline_s = leader.running.loop.time() + 1.0
+        leader.run(
+            lambda: leader.running.engine.transfer_leadership(None, deadline_s=deadline_s),
+            lambda task: task.exception(),
+        )
+        world.advance(0.2)
+        assert others[0].is_leader
+
+
+def test_the_last_voter_stays():
+    with cluster(nodes=1) as world:
+        outcome = order(world.leader(), RemoveMember(world.leader().name))
+        world.advance(0.1)
+        assert "is the last voter" in str(outcome[0])

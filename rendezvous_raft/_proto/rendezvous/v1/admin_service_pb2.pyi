@@ -132,7 +132,7 @@ class Member(_message.Message):
     raft_address: _builtins.str
     """Address for the other members, host:port."""
     problem: _builtins.str
-    """Why the answering node has no connection to the member; empty while it has one."""
+    """Why the answering node cannot reach the member; empty while it can."""
     def __init__(
         self,
         *,

@@ -462,9 +462,18 @@ class Raft:
         return birth.incarnation == member.incarnation
 
     def is_reachable(self, peer: NodeName) -> bool:
-        """Returns whether a member is connected, with the data directory that holds its seat."""
+        """Returns whether the directory that holds a member's seat is connected, and not silent."""
         member = self.membership.find(peer)
-        return member is not None and self.is_current_directory(member) and self.links.is_open(peer)
+        has_seat = member is not None and self.is_current_directory(member)
+        return has_seat and self.links.is_open(peer) and self.silent_s(peer) is None
+
+    def silent_s(self, peer: NodeName) -> float | None:
+        """Returns for how long a peer has not answered this leader, if over an election timeout.
+
+        The connections of a frozen process stay open.
+        """
+        since_s = self.clock() - self.progress[peer].heard_s if self.is_leader else 0.0
+        return round(since_s, 3) if since_s > self.timers.election_max_s else None
 
     def _on_stale(self, _sender: NodeName, _message: Message) -> None:
         """Does nothing more: `receive` has already adopted the newer term."""
