@@ -130,7 +130,7 @@ async def _at_leader(target: Target, send: Callable[[MemberAnswer, str], Awaitab
             except Unavailable as error:
                 # `Unavailable` means that nothing was changed, so another leader can do it.
                 is_last = attempt == LEADER_ATTEMPTS_MAX or time.monotonic() >= deadline_s
-                if error.leader == leader.name or is_last:
+                if error.leader in (leader.name, leader.address) or is_last:
                     raise
         if time.monotonic() >= deadline_s:
             break
@@ -184,14 +184,20 @@ async def wait_for_standing(target: Target, name: str, wanted: Standing, note: N
     """Notes how far the member is behind, until it has the wanted standing.
 
     Raises:
-        OperationFailed: The leader could not reach it for `UNREACHED_S_MAX`.
+        OperationFailed: It was removed, or the leader could not reach it for `UNREACHED_S_MAX`.
     """
     printed, started_s = "", time.monotonic()
     reached_s, problem = started_s, ""
     while True:
         leader = leader_of(await ask_as_allowed(target))
         member = _find(leader, name)
-        if leader is not None and leader.status is not None and member is not None:
+        if leader is not None and leader.status is not None:
+            if member is None:
+                raise OperationFailed(
+                    f"{name} was removed while this command waited",
+                    effect=f"{name} is not a member",
+                    next_step="repeat this command to add the node again",
+                )
             if member.standing is wanted:
                 seconds = time.monotonic() - started_s
                 note(f"{name} is a {wanted.value} after {seconds:.1f} s")
@@ -200,15 +206,15 @@ async def wait_for_standing(target: Target, name: str, wanted: Standing, note: N
                 raise _weaker(member.problem, f"{name} is listed, but gets no log or vote")
             behind = max(0, leader.status.commit_index - member.match_index)
             state = f"{behind} entries behind"
-            if member.connected:
+            problem = member.problem or ("" if member.connected else member.raft_address)
+            if not problem:
                 reached_s = time.monotonic()
-                if not member.match_index:
-                    own = _find(leader, leader.name)
-                    state += f"; it has not answered {leader.name} yet"
-                    state += f" at {own.raft_address}" if own else ""
-            else:
-                problem = member.problem or member.raft_address
+            if not member.connected:
                 state = f"{leader.name} cannot reach it yet at {problem}"
+            elif not member.match_index:
+                own = _find(leader, leader.name)
+                state += f"; it has not answered {leader.name} yet"
+                state += f", which listens at {own.raft_address}" if own else ""
             if state != printed:
                 note(f"{name}: {state}")
                 printed = state

@@ -435,7 +435,8 @@ def add(ctx: click.Context, /, *, name: str, wait: bool, **member: str | bool) -
 
     Start the node with the setting `join = true`, before or after this command. It first receives
     the log, and votes as soon as it is up to date. If the leader cannot reach it for a minute, the
-    command fails, but the node stays a member. Exit status 3: it could not be reached.
+    command fails, but the node stays a member. Exit status 3: it could not be reached. The command
+    does not wait for a non-voter.
 
     The cluster refuses a node with another cluster_id, or with weaker TLS, roles or revocation.
 

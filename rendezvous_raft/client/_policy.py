@@ -251,6 +251,8 @@ class Retries:
         endpoints.note(failed.endpoint, error, now)
         is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite
         final = _final(error, failed.error if is_in_doubt else None)
+        if failed.error is not None and _says_more(failed.error, final):
+            final = failed.error
         if now >= deadline or not self._may_retry(kind, error, now):
             raise final
         tried, pauses, pause_s = (*failed.tried, failed.endpoint), failed.pauses, 0.0
@@ -305,6 +307,12 @@ def _next_endpoint(
 def _is_fault_of_endpoint(error: RendezvousError) -> bool:
     """Returns whether another endpoint may succeed without a pause."""
     return isinstance(error, Unavailable | Disconnected)
+
+
+def _says_more(earlier: RendezvousError, error: RendezvousError) -> bool:
+    """Returns whether a leader has explained its refusal, and `error` would hide the reason."""
+    was_explained, is_explained = (one.leader and "next" in one.details for one in (earlier, error))
+    return bool(was_explained and not is_explained and error.definite and error.retryable)
 
 
 def _final(error: RendezvousError, indefinite: RendezvousError | None) -> RendezvousError:

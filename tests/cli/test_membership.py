@@ -217,3 +217,25 @@ def test_rejoin_needs_a_member_with_a_directory(invoke: Invoke) -> None:
     outcome = invoke("server rejoin --yes --name n1")
     assert outcome.exit_code == ExitCode.USAGE
     assert "only a member" in outcome.stderr
+
+
+def test_add_notices_that_its_member_was_removed(invoke, cluster, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
+    cluster.answers["add_member"] = None
+    joining = status(members=with_n4(Standing.JOINING))
+    cluster.statuses["127.0.0.1:7600"] = [status(), joining, status()]
+    outcome = invoke(f"cluster add n4 --region ap {ADDRESSES}")
+    assert outcome.exit_code == ExitCode.FAILED
+    assert "effect: n4 is not a member" in outcome.stderr
+
+
+def test_add_does_not_wait_forever_for_a_frozen_member(invoke, cluster, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.admin.membership.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("rendezvous_raft.admin.membership.UNREACHED_S_MAX", 0.05)
+    cluster.answers["add_member"] = None
+    *known, new = with_n4(Standing.JOINING)
+    new = replace(new, problem="h:3: connected, but no answer for 9 s")
+    cluster.statuses["127.0.0.1:7600"] = status(members=[*known, new])
+    outcome = invoke(f"cluster add n4 --region ap {ADDRESSES}")
+    assert outcome.exit_code == ExitCode.UNREACHABLE
+    assert new.problem in outcome.stderr

@@ -341,3 +341,22 @@ def test_writes_avoid_a_node_that_serves_only_reads() -> None:
     assert read.attempt.endpoint == "a:1"
     read.succeed()
     assert Rig(shared, CallKind.WRITE, now=3.0).attempt.endpoint == "b:1"
+
+
+@pytest.mark.parametrize(
+    ("last", "is_reported"),
+    [
+        (Unavailable("this node is not the leader", leader="a"), False),
+        (Unavailable("no connection", details={"next": "start the node"}), False),
+        (Unavailable("another reason", leader="b", details={"next": "wait"}), True),
+        (OutcomeUnknown("proposed"), True),
+        (InvalidArgument("no such member"), True),
+    ],
+)
+def test_other_nodes_do_not_hide_why_the_leader_refuses(last, is_reported):
+    rig = Rig(Retries(("a", "b"), POLICY, chance=lambda: 1.0), CallKind.NON_IDEMPOTENT)
+    refusal = Unavailable("too few voters", leader="a", details={"next": "restart c"})
+    rig.fail(refusal)
+    with pytest.raises(RendezvousError) as caught:
+        rig.fail(last, after_s=10)
+    assert caught.value is (last if is_reported else refusal)
