@@ -75,24 +75,27 @@ def test_the_first_programs_work(program: str) -> None:
         ]
 
 
-def test_the_commands_of_the_readme_work(tmp_path: Path) -> None:
-    """Except `scripts/test`, which runs this test, and `rendezvous dev`, which the others start."""
-    commands = [
+def commands_of_the_readme() -> list[str]:
+    """Except `scripts/test`, which runs these tests, and `rendezvous dev`, which others start."""
+    commands = {
         line.split("#")[0].strip() for block in blocks_of("sh") for line in block.splitlines()
-    ]
+    }
     others = {"scripts/test", "rendezvous dev", ". .venv/bin/activate"}
-    assert others < {*commands}
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    target = {"PIP_TARGET": str(tmp_path / "installed")}
-    for command in commands:
-        if command not in others:
-            variables = {"PATH": path, **(target if command.startswith("pip") else {})}
-            done = subprocess.run(
-                ["bash", "-c", command], cwd=ROOT, env={**os.environ, **variables},
-                capture_output=True, text=True, check=False,
-            )  # fmt: skip
-            assert done.returncode == 0, (command, done.stdout, done.stderr)
-    assert (tmp_path / "installed" / "rendezvous_raft").is_dir()
+    assert others | {"pip install ."} <= commands
+    return sorted(commands - others)
+
+
+@pytest.mark.parametrize("command", commands_of_the_readme())
+def test_the_commands_of_the_readme_work(command: str, tmp_path: Path) -> None:
+    variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    if installs := command.startswith("pip"):
+        variables["PIP_TARGET"] = str(tmp_path / "installed")
+    done = subprocess.run(
+        ["bash", "-c", command], cwd=ROOT, env={**os.environ, **variables},
+        capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert (tmp_path / "installed" / "rendezvous_raft").is_dir() == installs
 
 
 def test_the_program_that_dev_prints_works_when_pasted() -> None:
