@@ -107,6 +107,8 @@ class ClusterStatus:
     """This node's setting of that name."""
     preferred_leader_notes: tuple[str, ...] = ()
     """What is wrong with that setting, and why the leader is not in a better region."""
+    announcing: bool = False
+    """Whether a member that may be reachable has yet to store that this node has started."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,7 +150,10 @@ def _raft_detail(status: ClusterStatus) -> str:
     # A removed node may still remember its last leader.
     if status.not_member:
         return "not a member of the cluster; add this node with `rendezvous cluster add`"
-    return "no leader" if status.leader is None else "ok"
+    if status.leader is None:
+        return "no leader"
+    # Only members that have stored this start can recognise an older copy of the data directory.
+    return "greeting the other members" if status.announcing else "ok"
 
 
 def _idle_detail(seconds: float) -> str:

@@ -13,6 +13,7 @@ from chaos.simulation.world import World
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.protocol.membership import AddMember, MembershipChange, RemoveMember
+from rendezvous_raft.server.api.health import _raft_detail
 from rendezvous_raft.types import NodeName, Standing
 
 STEP_S = 0.0002
@@ -251,3 +252,16 @@ def test_the_last_voter_stays():
         outcome = order(world.leader(), RemoveMember(world.leader().name))
         world.advance(0.1)
         assert "is the last voter" in str(outcome[0])
+
+
+@pytest.mark.parametrize("stall_s", [1.0, 60.0])
+def test_a_node_is_ready_once_reachable_members_have_stored_its_start(stall_s):
+    with cluster(ends_well=False) as world:
+        restarted, slow = followers(world)
+        restarted.kill(power=False)
+        slow.disk.stall(stall_s)
+        restarted.start()
+        world.advance(0.8)
+        assert _raft_detail(restarted.running.engine.status()) == "greeting the other members"
+        world.advance(min(stall_s, 6.0))
+        assert _raft_detail(restarted.running.engine.status()) == "ok"

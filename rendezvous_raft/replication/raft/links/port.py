@@ -107,6 +107,10 @@ class Links(Sender, Protocol):
         """Reports why a peer's message is refused, and closes the peer's connection."""
         ...
 
+    def is_announcing(self) -> bool:
+        """Returns whether a first greeting of this run has neither an answer nor an error yet."""
+        ...
+
     def problem_with(self, peer: NodeName) -> str | None:
         """Returns why the last attempt to connect to a peer failed, or None."""
         ...

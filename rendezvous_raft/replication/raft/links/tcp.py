@@ -210,7 +210,12 @@ class TcpLinks:
             return
         self._is_open = True
         for link in self._links.values():
+            link.is_announcing = True
             link.start()
+
+    def is_announcing(self) -> bool:
+        """See `Links.is_announcing`."""
+        return any(link.is_announcing for link in self._links.values())
 
     def greet_again(self) -> None:
         """See `Links.greet_again`."""
@@ -476,6 +481,8 @@ class _Link:
         self.problem: str | None = None
         """Why the last attempt to connect failed, or None."""
         self.is_open = False
+        self.is_announcing = False
+        """Whether its first attempt after the start of the node is in progress."""
         self.attempts = 0
         """Failed attempts since the connection was last open."""
         self.dropped = 0
@@ -532,7 +539,9 @@ class _Link:
     async def _run(self) -> None:
         while True:
             self._hurry.clear()
-            if await self._connect():
+            is_connected = await self._connect()
+            self.is_announcing = False
+            if is_connected:
                 self.attempts = 0
                 if self._connection is not None:
                     await asyncio.shield(self._connection.closed)
