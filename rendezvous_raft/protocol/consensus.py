@@ -107,8 +107,8 @@ class ClusterStatus:
     """This node's setting of that name."""
     preferred_leader_notes: tuple[str, ...] = ()
     """What is wrong with that setting, and why the leader is not in a better region."""
-    announcing: bool = False
-    """Whether a member that may be reachable has yet to store that this node has started."""
+    unstored_start: str | None = None
+    """Why the start of this node or of a peer may not be on the other one's disk yet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,7 @@ def cluster_status(
         catching_up=raft.lag.catching_up if raft and raft.leader and not raft.is_leader else False,
         preferred_leader_regions=preference.regions if preference else (),
         preferred_leader_notes=preference.notes if preference else (),
-        announcing=links is not None and links.is_announcing(),
+        unstored_start=None if links is None else links.unstored_start(),
     )
 
 

@@ -152,8 +152,8 @@ def _raft_detail(status: ClusterStatus) -> str:
         return "not a member of the cluster; add this node with `rendezvous cluster add`"
     if status.leader is None:
         return "no leader"
-    # Only members that have stored this start can recognise an older copy of the data directory.
-    return "greeting the other members" if status.announcing else "ok"
+    # Only members that have stored a node's start can recognise an older copy of its directory.
+    return status.unstored_start or "ok"
 
 
 def _idle_detail(seconds: float) -> str:

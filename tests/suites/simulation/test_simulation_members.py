@@ -254,14 +254,34 @@ def test_the_last_voter_stays():
         assert "is the last voter" in str(outcome[0])
 
 
-@pytest.mark.parametrize("stall_s", [1.0, 60.0])
-def test_a_node_is_ready_once_reachable_members_have_stored_its_start(stall_s):
+def readiness(node):
+    return _raft_detail(node.running.engine.status())
+
+
+@pytest.mark.parametrize("stall_s", [1.0, 2.9, 3.1, 10.0])
+def test_two_members_are_both_ready_only_once_one_has_stored_the_start_of_the_other(stall_s):
     with cluster(ends_well=False) as world:
         restarted, slow = followers(world)
         restarted.kill(power=False)
         slow.disk.stall(stall_s)
         restarted.start()
+        world.advance(0.5)
+        for _ in range(round((stall_s - 0.6) / 0.05)):
+            assert {readiness(restarted), readiness(slow)} != {"ok"}
+            world.advance(0.05)
+        world.advance(3.0)
+        assert readiness(restarted) == readiness(slow) == "ok"
+        assert all(inbound.sender for inbound in slow.running.engine._links._inbound)
+
+
+def test_a_stalled_disk_keeps_only_its_own_member_from_being_ready():
+    with cluster(ends_well=False) as world:
+        restarted, slow = followers(world)
+        restarted.kill(power=False)
+        slow.disk.stall(60.0)
+        restarted.start()
         world.advance(0.8)
-        assert _raft_detail(restarted.running.engine.status()) == "greeting the other members"
-        world.advance(min(stall_s, 6.0))
-        assert _raft_detail(restarted.running.engine.status()) == "ok"
+        assert (readiness(restarted), readiness(slow)) == ("greeting the other members", "ok")
+        world.advance(6.0)
+        assert readiness(restarted) == readiness(world.leader()) == "ok"
+        assert readiness(slow) == f"the disk has not stored yet that {restarted.name} has started"

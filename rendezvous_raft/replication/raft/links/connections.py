@@ -230,6 +230,11 @@ class Inbound(asyncio.Protocol):
         self.handshake: asyncio.Task[None] | None = None
         """The TLS handshake, if there is one."""
 
+    @property
+    def has_closed(self) -> bool:
+        """Whether the connection has ended. Valid once its caller has greeted."""
+        return self._transport is None
+
     def start_tls(self, tcp: socket.socket, context: ssl.SSLContext) -> None:
         """Starts the TLS handshake on an accepted connection."""
         self._tcp = tcp

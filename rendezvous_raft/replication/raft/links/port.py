@@ -107,8 +107,13 @@ class Links(Sender, Protocol):
         """Reports why a peer's message is refused, and closes the peer's connection."""
         ...
 
-    def is_announcing(self) -> bool:
-        """Returns whether a first greeting of this run has neither an answer nor an error yet."""
+    def unstored_start(self) -> str | None:
+        """Returns why the start of a member may not be on the disk of another one yet, or None.
+
+        A node that has started reports this until each of its first greetings has an answer or an
+        error. If a greeting times out because the receiver's disk is slow, the receiver reports it
+        from then on. So one of the two nodes reports it until the start is stored.
+        """
         ...
 
     def problem_with(self, peer: NodeName) -> str | None:

@@ -213,9 +213,13 @@ class TcpLinks:
             link.is_announcing = True
             link.start()
 
-    def is_announcing(self) -> bool:
-        """See `Links.is_announcing`."""
-        return any(link.is_announcing for link in self._links.values())
+    def unstored_start(self) -> str | None:
+        """See `Links.unstored_start`."""
+        for _, inbound, caller in self._to_welcome:
+            if inbound.has_closed:
+                return f"the disk has not stored yet that {caller.name} has started"
+        is_announcing = any(link.is_announcing for link in self._links.values())
+        return "greeting the other members" if is_announcing else None
 
     def greet_again(self) -> None:
         """See `Links.greet_again`."""
@@ -276,7 +280,8 @@ class TcpLinks:
         self._outbox.release()
         while self._to_welcome and self._to_welcome[0][0] <= self._positions.synced:
             _, inbound, caller = self._to_welcome.pop(0)
-            self._welcome(inbound, caller)
+            if not inbound.has_closed:
+                self._welcome(inbound, caller)
 
     def _deliver(self, peer: NodeName, message: Message) -> None:
         link = self._find(peer)
