@@ -108,7 +108,7 @@ from rendezvous_raft.core.queries import (
     open_requests,
     remembers_from,
 )
-from rendezvous_raft.core.request import NO_DEPENDANTS, Template
+from rendezvous_raft.core.request import NO_DEPENDANTS
 from rendezvous_raft.core.results import (
     Applied,
     BranchesClosed,
@@ -284,57 +284,63 @@ class StateMachine:
         return BranchesRegistered(request_id, branch_ids, not fresh), tuple(events)
 
     def _register_many(self, command: RegisterMany) -> _Answer:
-        """Applies the registrations in turn. Those that begin a request need the fewest checks."""
+        """Applies the registrations in turn. Those that begin a request are added together."""
         state, first, end = self.state, self.state.revision, 0
         sharding, expired = state.sharding, state.expired_requests or ()
         are_plain = batches.are_branches_plain(state, self.limits, command)
-        templates: dict[int, Template] = {}
-        opened: list[Branch] = []
+        begun: list[Request] = []  # the latest new requests, which still lack their branches
         events: list[Event] = []
         unusual: list[tuple[int, Any]] = []
         for place, request_id in enumerate(command.request_ids):
-            state.revision = Revision(first + place)
-            positions = range(end, end := end + command.counts[place])
-            if not positions:
+            start, end = end, end + command.counts[place]
+            is_own = sharding is None or shards.owns(sharding, request_id)
+            is_new = request_id not in state.requests and request_id not in expired
+            if are_plain and is_own and is_new and start < end:
+                request = self._add_request(request_id, command.at_ms, is_expired=False)
+                state.open_order[request_id] = request
+                begun.append(request)
                 continue
-            if sharding is not None and not shards.owns(sharding, request_id):
+            events += self._add_first_branches(command, begun, first, place, start)
+            state.revision = Revision(first + place)
+            if start < end and not is_own:
                 unusual.append((place, Rejected(Reason.WRONG_SHARD, request_id)))
-            elif are_plain and request_id not in state.requests and request_id not in expired:
-                if not opened:
-                    events.append(RequestsOpened(opened))
-                self._begin_request(command, request_id, positions, templates, opened)
-            else:
-                result, more = self._register_branches(batches.part(command, request_id, positions))
+            elif start < end:
+                part = batches.part(command, request_id, range(start, end))
+                result, more = self._register_branches(part)
                 if not isinstance(result, BranchesRegistered) or result.already_existed:
                     unusual.append((place, result))
                 events += more
-                opened = []
+        events += self._add_first_branches(command, begun, first, len(command.counts), end)
+        state.revision = Revision(first + len(command.counts) - 1)
         return ManyRegistered(first, tuple(unusual)), tuple(events)
 
-    def _begin_request(
-        self,
-        command: RegisterMany,
-        request_id: RequestId,
-        positions: range,
-        templates: dict[int, Template],
-        opened: list[Branch],
-    ) -> None:
-        """Adds a new request with plain branches, and appends these to `opened`."""
-        state, at_ms = self.state, command.at_ms
-        request = self._add_request(request_id, at_ms, is_expired=False)
-        state.open_order[request_id] = request
-        for at in positions:
-            number = command.shape_numbers[at]
-            shape, template = command.shapes[number], templates.get(number)
-            if template is None:
-                writer = command.caller and self._stored_name(command.caller)
-                template = templates[number] = state.template_for(shape, writer)
-            sequence = state.branch_sequence = state.branch_sequence + 1
-            branch = state.add_branch(
-                request, command.branch_ids[at], shape, template, at_ms, state.revision, sequence
-            )
-            state.add_open(branch, template.region_set)
-            opened.append(branch)
+    def _add_first_branches(
+        self, command: RegisterMany, begun: list[Request], first: Revision, place: int, end: int
+    ) -> tuple[Event, ...]:
+        """Gives new requests their plain branches, and empties `begun`.
+
+        Args:
+            command: the registrations.
+            begun: the requests of the registrations just before `place`.
+            first: the revision of the command's first registration.
+            place: the place of the registration after those of `begun`.
+            end: the position after their last branch.
+        """
+        if not begun:
+            return ()
+        counts = command.counts[place - len(begun) : place]
+        positions = slice(end - sum(counts), end)
+        branches = self.state.add_first_branches(
+            begun,
+            counts,
+            command.branch_ids[positions],
+            command.shape_numbers[positions],
+            command.shapes,
+            writer=command.caller and self._stored_name(command.caller),
+            revision=Revision(first + place - len(begun)),
+        )
+        begun.clear()
+        return (RequestsOpened(branches),)
 
     def _register_numbered(self, command: RegisterNumbered) -> _Answer:
         state, request_id, after = self.state, command.request_id, None
