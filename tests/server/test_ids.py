@@ -5,9 +5,13 @@ from __future__ import annotations
 import grpc
 import pytest
 from front_end import FrontEnd, failure_of
+from hypothesis import example, given
+from hypothesis import strategies as st
 from scripted_node import CountingIds
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.protocol.limits import ID_BYTES_MAX
+from rendezvous_raft.server.api.fields import are_ids, is_id
 from rendezvous_raft.server.api.rpcs import CallIds
 
 KEY = (("rendezvous-idempotency-key", "order-7"),)
@@ -99,3 +103,13 @@ def test_derived_ids_are_ids() -> None:
     place = "RegisterBranches 18446744073709551615"
     ids = CallIds(CountingIds(), key=lambda: "k" * 128, place=place)
     assert len(ids.branch_id("post", 999)) == len(ids.request_id()) == 34
+
+
+@given(st.lists(st.text("aZ9_.:/@-", max_size=3) | st.text(max_size=2), max_size=4))
+@example(["a", "b" * ID_BYTES_MAX])
+@example(["a", "b" * (ID_BYTES_MAX + 1)])
+@example(["a", ""])
+@example(["a\n"])
+@example(["\u00e9"])
+def test_ids_that_are_checked_together_get_the_verdict_of_each(texts):
+    assert are_ids(texts) == all(map(is_id, texts))

@@ -24,9 +24,16 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
 
 is_id = re.compile(f"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}").fullmatch
+_ID_BYTES = bytes(code for code in range(128) if is_id(chr(code)))
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]").search  # exactly the Unicode category Cc
 _DURATION_SECONDS_MAX = 315_576_000_000  # what a protobuf Duration may hold: 10,000 years
 _NANOS = 1_000_000_000
+
+
+def are_ids(texts: list[str]) -> bool:
+    """Returns whether `is_id` accepts every text. For many texts, this is several times faster."""
+    foreign = "".join(texts).encode().translate(None, _ID_BYTES)
+    return not foreign and all(texts) and max(map(len, texts), default=0) <= ID_BYTES_MAX
 
 
 def check_id(text: str, field: str, parent: str = "") -> str:

@@ -18,7 +18,7 @@ from rendezvous_raft.protocol.limits import (
     GRPC_MESSAGE_BYTES_MAX,
     NodeLimits,
 )
-from rendezvous_raft.server.api.fields import check_count, is_id
+from rendezvous_raft.server.api.fields import are_ids, check_count
 from rendezvous_raft.types import value
 
 
@@ -35,11 +35,8 @@ class Series:
     @property
     def has_valid_ids(self) -> bool:
         """Whether every id is given and well-formed, and no branch id occurs twice."""
-        return (
-            all(map(is_id, self.request_ids))
-            and all(map(is_id, self.branch_ids))
-            and len(set(self.branch_ids)) == len(self.branch_ids)
-        )
+        are_unique = len(set(self.branch_ids)) == len(self.branch_ids)
+        return are_unique and are_ids(self.request_ids + self.branch_ids)
 
     def item(self, place: int) -> pb.ExecuteItem:
         """Returns one call as a single item."""
