@@ -41,7 +41,7 @@ from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.client.checks import check_names, check_revision, checked_id
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InternalError, LimitExceeded
-from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX, LOCATOR_BYTES_MAX
 from rendezvous_raft.types import (
     BranchKind,
@@ -125,17 +125,26 @@ def draft_of(
     is_single: bool,
 ) -> Draft:
     """Drafts a registration from the `fields_of` its branches. Chooses missing ids and zones."""
-    branch_ids, shapes = [], []
+    prefixes: list[str] = []
+    shapes: list[bytes] = []
+    given_ids: list[tuple[int, str]] = []
     for service, regions, given, tag, zone, parent, monitored, locator in specs:
-        branch_id = ids.branch_id(service) if given is None else checked_id("branch_id", given)
-        branch_ids.append(branch_id if type(branch_id) is str else _as_text(branch_id))
+        if given is None:
+            prefixes.append(branch_prefix(service))
+        else:
+            checked_id("branch_id", given)
+            given_ids.append((len(shapes), given if type(given) is str else _as_text(given)))
         names = () if regions is None else tuple(check_names("regions", regions))
         in_zone = ((session and session.zone) if zone is None else zone) or ""
-        may_cache = type(locator) is bytes and len(locator) <= LOCATOR_BYTES_MAX
-        shape = (_shape if may_cache else _shape.__wrapped__)(
+        # The cache would take 1.0 for True, which protobuf refuses.
+        is_plain = type(monitored) is bool and type(locator) is bytes
+        shape = (_shape if is_plain and len(locator) <= LOCATOR_BYTES_MAX else _shape.__wrapped__)(
             service or "", names, None, tag or "", in_zone, parent or "", monitored, locator or b""
         )
         shapes.append(shape)
+    branch_ids = ids.branch_ids(prefixes) if prefixes else []
+    for place, given in given_ids:
+        branch_ids.insert(place, given)
     request_id = request_id if type(request_id) is str else _as_text(request_id)
     return Draft(request_id, tuple(branch_ids), tuple(shapes), is_single)
 
@@ -145,7 +154,7 @@ def _as_text(given_id: str) -> str:
     return pb.BranchSpec(branch_id=given_id).branch_id
 
 
-@lru_cache(maxsize=128, typed=True)
+@lru_cache(maxsize=128)
 def _shape(*fields: Any) -> bytes:
     return pb.BranchSpec(**dict(zip(_SPEC_FIELDS, fields, strict=True))).SerializeToString()
 

@@ -35,6 +35,7 @@ SUMMARY_SERVICE = "rendezvous-summary"
 
 _UNACKNOWLEDGED_MAX = StateLimits().branches_per_request_max
 _GENERATED_END = re.compile(GENERATED_ID)
+_GENERATED_END_LEN = 27
 _NO_BRANCHES: frozenset[str] = frozenset()
 
 hurry_hooks: list[Callable[[], None]] = []
@@ -497,9 +498,9 @@ class Session:
                     progress.own[branch_id] = None
                 registrations[branch_id] = registrations.get(branch_id, 0) + 1
                 progress.unnamed[_service_of(branch_id)] = None
-                progress.changes += 1
                 if begun is not None:
                     begun[branch_id] = None
+            progress.changes += len(branch_ids)
             if begun is not None and len(begun) > _UNACKNOWLEDGED_MAX:
                 progress.begun = None
             progress.has_writes = True
@@ -659,8 +660,8 @@ def is_placeholder(branch_id: str) -> bool:
 
 def _service_of(branch_id: str) -> str:
     """Returns `<service>-` if the SDK has made the id, or else `ANY_SERVICE`."""
-    end = _GENERATED_END.search(branch_id)
-    return branch_id[: end.start() + 1] if end else ANY_SERVICE
+    start = len(branch_id) - _GENERATED_END_LEN
+    return branch_id[: start + 1] if _GENERATED_END.match(branch_id, start) else ANY_SERVICE
 
 
 def _foreign_branch(cluster_identity: str) -> str:

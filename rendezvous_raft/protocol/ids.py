@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from io import BytesIO
 
@@ -19,6 +19,8 @@ _TIME_LEN = 10
 _RANDOM_LEN = _ULID_LEN - _TIME_LEN
 _IDS_PER_DRAW = 48
 """Each draw of random bytes is a system call, during which other threads take the GIL."""
+_CALLS_PER_DRAW = 8
+"""A call for many ids draws the digits of so many such calls."""
 _FOREIGN = re.compile(ID_ALPHABET.replace("[", "[^", 1))
 
 
@@ -56,24 +58,38 @@ class IdFactory:
 
     def request_id(self) -> str:
         """Returns a new request id."""
-        return self._ulid()
+        time_text, digits = self._draw(1)
+        return time_text + digits
 
     def branch_id(self, service: str) -> str:
         """Returns a new branch id, `<service>-<ULID>`. See `branch_prefix`."""
-        return branch_prefix(service) + self._ulid()
+        time_text, digits = self._draw(1)
+        return f"{branch_prefix(service)}{time_text}{digits}"
 
-    def _ulid(self) -> str:
+    def branch_ids(self, prefixes: Sequence[str]) -> list[str]:
+        """Returns a new branch id for each `branch_prefix`. It reads the clock only once."""
+        time_text, digits = self._draw(len(prefixes))
+        made, end = [], 0
+        for prefix in prefixes:
+            start, end = end, end + _RANDOM_LEN
+            made.append(f"{prefix}{time_text}{digits[start:end]}")
+        return made
+
+    def _draw(self, count: int) -> tuple[str, str]:
+        """Returns the digits of the time, and the random digits of so many ULIDs."""
         last_ms, text = self._time
         now_ms = self._now_ms()
         if now_ms > last_ms:
             text = _time_text(now_ms)
             self._time = (now_ms, text)
         drawn_ms, pid, unused = self._drawn
-        if now_ms != drawn_ms or pid != os.getpid() or not (digits := unused.read(_RANDOM_LEN)):
-            unused = BytesIO(self._chance(_RANDOM_LEN * _IDS_PER_DRAW).translate(_TO_DIGITS))
-            digits = unused.read(_RANDOM_LEN)
+        length = count * _RANDOM_LEN
+        if now_ms != drawn_ms or pid != os.getpid() or len(digits := unused.read(length)) < length:
+            drawn = self._chance(_RANDOM_LEN * max(_IDS_PER_DRAW, _CALLS_PER_DRAW * count))
+            unused = BytesIO(drawn.translate(_TO_DIGITS))
+            digits = unused.read(length)
             self._drawn = now_ms, os.getpid(), unused
-        return text + digits.decode()
+        return text, digits.decode()
 
 
 def _time_text(time_ms: int) -> str:

@@ -32,6 +32,16 @@ def test_ids_differ_within_a_millisecond() -> None:
     assert len({ids.request_id() for _ in range(1_000)}) == 1_000
 
 
+def test_ids_that_are_made_together_are_whole_and_differ_from_all_others() -> None:
+    ids, made = IdFactory(now_ms=lambda: 7), []
+    for count in (1, 47, 2, 20, 1_000, 0, 3) * 10:
+        prefixes = [f"s{place}-" for place in range(count)]
+        together = ids.branch_ids(prefixes)
+        assert [re.sub(f"{ULID}$", "", one) for one in together] == prefixes
+        made += [ids.request_id(), *(one[-26:] for one in together)]
+    assert len(set(made)) == len(made)
+
+
 def test_time_in_ids_never_goes_back() -> None:
     clock = iter([50, 40, 30, 60])
     ids = IdFactory(now_ms=lambda: next(clock), chance=bytes)

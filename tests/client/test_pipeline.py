@@ -203,6 +203,30 @@ def test_a_draft_has_the_ids_and_empty_fields_of_its_message(given):
     assert draft.message().branch == pb.BranchSpec(branch_id="a", service="post", monitored=True)
 
 
+@pytest.mark.parametrize("chosen", ["....", "a...", "...d", ".bc.", "a.c.", "abcd"])
+def test_chosen_and_generated_ids_stay_with_their_branches(chosen):
+    specs = [
+        BranchSpec(f"s{at}", branch_id=None if one == "." else one) for at, one in enumerate(chosen)
+    ]
+    fields = map(_messages.fields_of, specs)
+    branches = (
+        _messages.draft_of("r", fields, None, IdFactory(), is_single=False).message().branches
+    )
+    assert [(one.service, one.branch_id.partition("-")[0]) for one in branches] == [
+        (spec.service, spec.branch_id or spec.service) for spec in specs
+    ]
+
+
+def test_an_earlier_registration_does_not_make_a_wrong_type_pass():
+    def draft(monitored):
+        spec = _messages.fields_of(BranchSpec("post", monitored=monitored))
+        return _messages.draft_of("r", [spec], None, IdFactory(), is_single=True)
+
+    draft(True)
+    with pytest.raises(TypeError):
+        draft(1.0)
+
+
 def test_registrations_that_form_no_series_keep_their_order(rig):
     greet(rig)
     for name, service in zip("abc", ("post", "like", "post"), strict=True):
