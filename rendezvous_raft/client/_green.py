@@ -1,8 +1,12 @@
 """Keeps a call from blocking other greenlets, in a process that gevent or eventlet has patched.
 
-gRPC waits for the network in C, where no greenlet can switch. It has one way out: with
-`init_gevent`, it hands each such wait to a pool of real threads, and everything else stays in
-greenlets. eventlet gets the same mechanism with its own pool.
+gRPC waits for the network in C, where no greenlet can switch. It has one way out: its support for
+gevent hands each such wait to a pool of real threads, and everything else stays in greenlets.
+eventlet gets the same mechanism with a pool from this module.
+
+This module turns that mechanism on without calling gRPC's `init_gevent`. That function also makes a
+thread wait on a condition variable while any channel is open. A forked child inherits the variable
+without the thread, and hangs when it destroys the variable at its exit.
 
 A blocking call would occupy a thread of that pool for as long as it waits. It would also free
 memory that the thread still uses, if a timeout of the application ended its greenlet. So calls are
@@ -14,22 +18,27 @@ import. For the same reason, the SDK looks up `time.sleep` and `queue.SimpleQueu
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import grpc
 
-from rendezvous_raft.client.background import are_threads_patched, finish_first_at_exit
+from rendezvous_raft.client.background import are_threads_patched
 
 LIBRARIES = ("gevent", "eventlet")
 POLL_S_MIN = 0.001
 POLL_S_MAX = 0.02
 """The pauses of a greenlet that waits for a real thread."""
+WAKE_S_MAX = 0.1
+"""How soon a greenlet notices the end of its real thread while a forked child holds the pipe."""
 GEVENT_THREADS = 64
 """What gevent's pool may grow by. Its ten threads also resolve the names of the application."""
 
@@ -79,44 +88,84 @@ def _library_of(function: Callable[..., object]) -> str:
 def _hand_waits_over(library: str) -> None:
     core: Any = import_module("grpc._cython.cygrpc")
     if library == "eventlet":
-        core.g_gevent_pool = core.g_gevent_threadpool = _EventletPool()
+        pool: Any = _EventletPool()
+    else:
+        pool = sys.modules["gevent"].get_hub().threadpool
+        pool.maxsize += GEVENT_THREADS
+    if not core.g_gevent_activated:  # or the application has called `init_gevent`
+        core.g_gevent_threadpool = pool
+        core.g_gevent_pool = SimpleNamespace(spawn=lambda _serve_callbacks: None)
         core.g_gevent_activated = True
-        finish_first_at_exit()  # eventlet's handler ends the pool
-        return
-    if not core.g_gevent_activated:  # or the application has done it
-        import_module("grpc.experimental.gevent").init_gevent()
-    sys.modules["gevent"].get_hub().threadpool.maxsize += GEVENT_THREADS
 
 
 class _EventletPool:
-    """What gRPC needs of gevent's pools. gRPC has no support for eventlet."""
+    """What gRPC needs of gevent's pool. gRPC has no support for eventlet.
+
+    Each wait gets a new thread and a new pipe. eventlet's `tpool` would not do: a forked child has
+    none of its threads, and takes the parent's notifications from its socket.
+    """
 
     def __init__(self) -> None:
-        self._execute = import_module("eventlet.tpool").execute
-        self._thread = threading.get_native_id()
-        self._real_threading = import_module("eventlet.patcher").original("threading")
+        original = import_module("eventlet.patcher").original
+        self._real_threading, self._real_os = original("threading"), original("os")
+        self._thread = self._real_threading.get_ident()
+        self._start_real_thread = original("_thread").start_new_thread
+        self._trampoline = import_module("eventlet.hubs").trampoline
         self._current_greenlet = import_module("greenlet").getcurrent
         self._cache = vars(import_module("eventlet.green.threading")).get("__threadlocal")
 
     def apply(self, function: Callable[..., ResultT], arguments: Sequence[object]) -> ResultT:
-        """Calls a function in a real thread. eventlet's pool serves only one thread's greenlets."""
-        if threading.get_native_id() != self._thread:
+        """Calls a function in a real thread, and blocks only the current greenlet."""
+        pid, outcome = os.getpid(), list[ResultT | BaseException]()
+        is_own_thread = self._real_threading.get_ident() == self._thread  # also after a fork
+        if not is_own_thread or (reader := self._start(function, arguments, outcome)) is None:
             return function(*arguments)
-        result: ResultT = self._execute(self._call_in_pool, function, arguments)
+        try:
+            while not outcome:
+                with suppress(TimeoutError):
+                    self._trampoline(
+                        reader, read=True, timeout=WAKE_S_MAX, timeout_exc=TimeoutError
+                    )
+                if os.getpid() != pid:  # This greenlet is a child's copy, and has no thread.
+                    threading.Event().wait()
+        finally:
+            self._real_os.close(reader)
+        if isinstance(result := outcome.pop(), BaseException):
+            raise result
         return result
 
-    def _call_in_pool(
-        self, function: Callable[..., ResultT], arguments: Sequence[object]
-    ) -> ResultT:
-        """Enters this real thread into the cache of eventlet's `current_thread`, which gRPC calls.
+    def _start(self, *work: object) -> int | None:
+        """Returns a pipe that closes at the end of `_call`, or None without a thread or pipe."""
+        ends: tuple[int, ...] = ()
+        try:
+            ends = self._real_os.pipe()
+            self._start_real_thread(self._call, (*work, ends[1]))
+        except (OSError, RuntimeError):
+            for end in ends:
+                self._real_os.close(end)
+            return None
+        return ends[0]
 
-        For a thread that is not in the cache, `current_thread` takes a green lock. If two real
-        threads meet at that lock, one of them never wakes.
+    def _call(
+        self,
+        function: Callable[..., object],
+        arguments: Sequence[object],
+        outcome: list[object],
+        writer: int,
+    ) -> None:
+        """Runs in the real thread.
+
+        It enters this thread into the cache of eventlet's `current_thread`, which gRPC calls. For a
+        thread that is not in the cache, `current_thread` takes a green lock. If two real threads
+        meet at that lock, one of them never wakes. Any entry will do, and an object for this
+        short-lived thread would never be freed.
         """
-        if self._cache is not None:
-            known = vars(self._cache).setdefault("active", {})
-            known[id(self._current_greenlet())] = self._real_threading.current_thread()
-        return function(*arguments)
-
-    def spawn(self, _: object) -> None:
-        """Does not start the greenlet that serves callbacks which only `init_gevent` installs."""
+        try:
+            if self._cache is not None:
+                known = vars(self._cache).setdefault("active", {})
+                known[id(self._current_greenlet())] = self._real_threading.main_thread()
+            outcome.append(function(*arguments))
+        except BaseException as error:  # noqa: BLE001 - the greenlet raises it
+            outcome.append(error)
+        finally:
+            self._real_os.close(writer)  # wakes the greenlet

@@ -118,6 +118,31 @@ def test_a_wait_lets_other_greenlets_run(library, order, rendezvous_server, tmp_
     assert len(rendezvous_server.open_branches("shop")) == 40
 
 
+FORKS = """
+import os, signal, sys
+from rendezvous_raft.shims.tracking import WriteTracker
+def write(request_id):
+    with client.request(request_id), WriteTracker(client, "shop", regions=["us"]).track(bool):
+        pass
+client.register_request()
+for number in range(3):
+    write(f"parent-{number}")  # Its registration is still pending at the fork.
+    if not (child := os.fork()):
+        signal.alarm(30)  # ends a child that hangs
+        write(f"child-{number}")
+        sys.exit()
+    print(os.waitpid(child, 0)[1])
+client.close()
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", "eventlet"])
+def test_both_sides_of_a_fork_register_and_exit(library, rendezvous_server, tmp_path):
+    program = PATCHES[library] + CLIENT + FORKS
+    assert output(tmp_path, program, RENDEZVOUS_ENDPOINTS=rendezvous_server.address) == "0\n" * 3
+    assert len(rendezvous_server.open_branches("shop")) == 6
+
+
 GREEN_LOCKS = """
 import threading
 from eventlet.semaphore import Semaphore
