@@ -292,6 +292,7 @@ class StateMachine:
         events: list[Event] = []
         unusual: list[tuple[int, Any]] = []
         for place, request_id in enumerate(command.request_ids):
+            state.revision = Revision(first + place)
             start, end = end, end + command.counts[place]
             is_own = sharding is None or shards.owns(sharding, request_id)
             is_new = request_id not in state.requests and request_id not in expired
@@ -301,7 +302,6 @@ class StateMachine:
                 begun.append(request)
                 continue
             events += self._add_first_branches(command, begun, first, place, start)
-            state.revision = Revision(first + place)
             if start < end and not is_own:
                 unusual.append((place, Rejected(Reason.WRONG_SHARD, request_id)))
             elif start < end:
@@ -311,7 +311,6 @@ class StateMachine:
                     unusual.append((place, result))
                 events += more
         events += self._add_first_branches(command, begun, first, len(command.counts), end)
-        state.revision = Revision(first + len(command.counts) - 1)
         return ManyRegistered(first, tuple(unusual)), tuple(events)
 
     def _add_first_branches(
