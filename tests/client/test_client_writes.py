@@ -27,6 +27,10 @@ from rendezvous_raft.errors import (
     Unavailable,
 )
 
+UNANSWERED_S = 2.0
+"""The timeout of a call that must reach the node before it ends. The call also has to connect, and
+a garbage collection or a busy machine can stop the process for some tenths of a second."""
+
 
 async def test_ids_are_chosen_before_anything_is_sent(
     node: FakeNode, open_client: OpenClient
@@ -118,8 +122,8 @@ async def test_what_is_not_retryable_is_raised_at_once(
 async def test_a_write_in_doubt_until_the_deadline_ends_in_doubt(
     node: FakeNode, open_client: OpenClient
 ) -> None:
-    client = open_client(node, timeout=0.2)
-    node.script["RegisterRequest"].extend([ChannelFault(grpc.StatusCode.UNAVAILABLE)] * 1_000)
+    client = open_client(node, timeout=UNANSWERED_S)
+    node.script["RegisterRequest"].extend([ChannelFault(grpc.StatusCode.UNAVAILABLE)] * 10_000)
     with pytest.raises(Disconnected) as caught:
         await call(client, "register_request", "r")
     assert not caught.value.definite
@@ -134,7 +138,7 @@ async def test_a_registration_in_doubt_names_the_ids_for_a_retry(
     client = open_client(node)
     node.script["RegisterBranch"].append(Hang)
     with pytest.raises(Disconnected, match=f"^no answer from {node.address} within ") as caught:
-        await call(client, "register_branch", "s", request_id="r", timeout=0.1)
+        await call(client, "register_branch", "s", request_id="r", timeout=UNANSWERED_S)
     (sent,) = node.received_of(pb.RegisterBranchRequest)
     (note,) = caught.value.__notes__
     assert note.endswith(f": {sent.branch.branch_id}")
@@ -150,7 +154,7 @@ async def test_a_call_without_an_answer_can_be_repeated(
     node.script["RegisterRequest"].append(Hang)
     node.script["DescribeRequest"].append(Hang)
     with pytest.raises(error) as caught:
-        await call(client, name, "r", timeout=0.1)
+        await call(client, name, "r", timeout=UNANSWERED_S)
     assert caught.value.retryable
     await node.cancelled.wait()
 
