@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from itertools import islice
 from typing import cast
 
@@ -101,7 +102,8 @@ class EarlyReleases:
 OPEN_BRANCHES_EXAMINED_MAX = 1_000
 """The most open branches that are examined for the list in the answer to a wait that timed out."""
 WATCHED_MAX = 32
-"""The open branches by which a wait that gives way (S5) notices that a write has arrived."""
+"""The open branches by which a wait notices that it is blocked before its turn to be evaluated, and
+by which a wait that gives way (S5) notices that a write has arrived."""
 
 
 class Wakes:
@@ -214,6 +216,21 @@ class Condition:
                 self._gave_way = not all(map(self._is_released, hidden))
             self.is_over = True
         return self.is_over
+
+    def is_blocked_at_a_glance(self) -> bool:
+        """Returns whether one of the first few branches blocks it. Changes nothing."""
+        state = self._replicator.state.state
+        if any(self._is_missing(state, one) for one in self.required_branches[:WATCHED_MAX]):
+            return True
+        request, scope = state.requests.get(self.request_id), self.scope
+        if request is None:
+            return False
+        if scope.wait_dependencies and len(request.branches) > WATCHED_MAX:
+            scope = replace(scope, wait_dependencies=False)  # the dependants may be many
+        in_scope = queries.open_in_scope(
+            state, request, scope, mutual_waits=False, examined_max=WATCHED_MAX
+        )
+        return not all(map(self._is_released, in_scope))
 
     def _is_over_without_request(self, state: State) -> bool:
         """Decides about a request that has expired, may still be registered, or is a mistake."""

@@ -248,6 +248,9 @@ class ParkedWaits:
             waiter.times_blocked = condition.times_blocked
             self._make_due((condition,))
             self._evaluate_due()
+            if condition in self._due.get(query.request_id, ()):
+                # What blocks the wait may be closed before its turn comes.
+                waiter.was_blocked |= condition.is_blocked_at_a_glance()
         waiter.arrivals = condition.arrivals
         if waiter not in self._woken:
             waiter.is_parked = True

@@ -349,6 +349,33 @@ async def test_many_evaluations_leave_room_for_others(bench: NodeBench, busy: li
     bench.nothing_is_left()
 
 
+@pytest.mark.parametrize(
+    ("in_scope", "required", "prevented"),
+    [
+        (scope(region="eu"), (), True),
+        (scope("post", region="eu", dependencies=True), (), True),
+        (scope(region="us"), ("late",), True),
+        (scope(region="us"), (), False),
+        (scope("other", region="eu"), ("b2",), False),
+    ],
+    ids=["open", "with-dependants", "missing", "other-region", "other-service"],
+)
+async def test_a_wait_that_ends_before_its_turn_knows_whether_it_was_blocked(
+    bench: NodeBench, busy: list[str], in_scope: Scope, required: tuple[str, ...], prevented: bool
+) -> None:
+    # semantics: R2
+    bench.opened(branch("b1", "eu"))
+    bench.opened(branch("b2", "eu"), request_id="r2")
+    for number in range(20):
+        bench.start(bench.wait(scope("post", region="eu", waiter=f"w{number}")))
+    call = bench.start(bench.wait(in_scope, request_id="r2", required=required))
+    await settle()
+    bench.opened(branch("late", "eu"), request_id="r2")
+    bench.elsewhere(bench.closing(close("b2", "eu"), close("late", "eu")))
+    assert "r2" not in busy, "the evaluations pause"
+    assert (await call).prevented is prevented
+
+
 async def test_equal_waits_are_evaluated_once(bench: NodeBench, busy: list[str]) -> None:
     # semantics: R5
     bench.opened(branch("b1", "eu"))

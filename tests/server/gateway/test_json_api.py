@@ -171,8 +171,7 @@ async def test_waits_keep_their_connections_and_leave_room_for_health_checks(wor
     assert (await post(node, "WaitRequest", {"requestId": "r"}))[1]["code"] == "overloaded"
     assert (await page(node, "/livez"))[0] == 200
     waits.pop().cancel()
-    # A wait counts as blocked from its first evaluation on, and evaluations pause under load.
-    await until(lambda: waits_at(node) == count - 1 and not node.node._waits._due)
+    await until(lambda: waits_at(node) == count - 1)
     await world.sdk(node).close_branch("b", "eu")
     assert all(answer["preventedInconsistency"] for _, answer in await asyncio.gather(*waits))
 
