@@ -326,8 +326,9 @@ def digest(ctx: click.Context) -> None:
         raise fail(
             session,
             "members at the same revision have different states",
-            next_step="stop the member that differs from the majority, keep its data directory, and"
-            " report this error",
+            next_step="stop the member that differs from the majority, and keep its data directory."
+            " If another member has started from a copy of its disk, that directory may be the only"
+            " one with some acknowledged writes. Otherwise report this error",
             exit_code=ExitCode.FAILED,
         )
     if not compared:

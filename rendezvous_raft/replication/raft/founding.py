@@ -328,8 +328,9 @@ class Founding:
         if 2 * with_data <= voters:
             return (
                 f"{one.name} belongs to this node's cluster, but only {with_data} of {voters}"
-                f" {self._voters_word()} have its data; start the members that have data. If their"
-                f" disks are lost, run `rendezvous cluster recover` for {one.name}"
+                f" {self._voters_word()} have its data and answer; start the others that have data."
+                f" Only if their disks are lost, run `rendezvous cluster recover` for {one.name},"
+                " which discards the writes that only they had"
             )
         return f"{one.name} belongs to {cluster}; waiting for its leader to let {name} in"
 
