@@ -377,8 +377,8 @@ class Pipeline:
         if item.stream is not None or item.method.kind is CallKind.READ:
             return no_answer(item.method.kind, self._endpoint, timeout_s)
         return DeadlineExceeded(
-            f"not sent to {self._endpoint} within {timeout_s:.3g} s, because the connection or this"
-            " process was too busy; nothing was changed",
+            f"not sent to {self._endpoint} within {timeout_s:.3g} s, because the node does not"
+            " respond or this process is overloaded; nothing was changed",
         )
 
     def _set_timer(self, when: float) -> None:
