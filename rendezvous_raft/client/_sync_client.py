@@ -298,6 +298,7 @@ class Client:
             InvalidArgument: There is neither a request id nor a context. Nothing was sent. A
                 process that has never used a context gets a new request and a `FutureWarning`.
             AlreadyExists: One of the ids belongs to another branch.
+            LimitExceeded: The branches exceed a limit, such as 512 KiB for all of them together.
             BranchNotFound: A parent is unknown.
         """
         request_id, session = checks.find_or_start_request(request_id, self._new_request_id)

@@ -91,7 +91,7 @@ class CloseBranchResult:
     closed: bool
     """True: this call closed the branch in at least one region."""
     already_closed: bool
-    """True: the branch was closed there before."""
+    """True: the branch was closed there before, possibly by an earlier attempt of this call."""
     revision: int
     cluster_identity: str = ""
 
@@ -103,7 +103,7 @@ class CloseResult:
     closed: bool
     """True: this call closed the branch in at least one region."""
     already_closed: bool
-    """True: the branch was closed there before."""
+    """True: the branch was closed there before, possibly by an earlier attempt of this call."""
     failure: RendezvousError | None
     """Why this close failed. The other closes of the call are not affected."""
 
