@@ -249,9 +249,11 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
         ),
         (
             [new(2, "n2", is_member=True, identity=255)],
-            "n2 belongs to this node's cluster, but only 1 of 3 members have its data and answer;"
-            " start the others that have data. Only if their disks are lost, run `rendezvous"
-            " cluster recover` for n2, which discards the writes that only they had",
+            (
+                "n2 belongs to this node's cluster, but only 1 of 3 members have its data and"
+                " answer; start the others that have data. Only if their disks are lost, run"
+                " `rendezvous cluster recover` for n2, which discards the writes that only they had"
+            ),
         ),
         (
             # n2 has founded the cluster a moment before n1.
