@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved, run_now
 
@@ -61,7 +62,7 @@ class Retries:
             if len(queue) == RETRIES_MAX:
                 _log.error(MARKER_LOST, branch_id, error)
                 return
-            queue.append((branch_id, time.monotonic() + RETRY_S, retry))
+            queue.append((branch_id, clock.monotonic() + RETRY_S, retry))
         if has_worker:
             return
         if error is not None:
@@ -75,7 +76,7 @@ class Retries:
                         _log.error(MARKER_LOST, lost_id, "its event loop or thread has ended")
 
         if loop is not None:
-            task = loop.create_task(self._work(place, asyncio.sleep), context=Context())
+            task = loop.create_task(self._work(place, clock.sleep_async), context=Context())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             task.add_done_callback(abandon)
@@ -99,7 +100,7 @@ class Retries:
                     await resolved(retry())
                 pause_s = RETRY_PAUSE_S
             except Exception as error:  # noqa: BLE001 - any driver
-                if time.monotonic() < end_s:
+                if clock.monotonic() < end_s:
                     queue.rotate(-1)  # the others may use a role that has the permission
                     pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
                     await resolved(sleep(pause_s))
