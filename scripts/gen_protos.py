@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Generates `rendezvous_raft/_proto/` from `proto/`. With `--check`, fails if it is out of date.
 
-Generated code refuses to run on gRPC and protobuf older than its generator, and users of the SDK
-choose their own versions. The generator is therefore pinned to the oldest release that writes code
-for protobuf 6, and is installed apart from the development environment. To raise it, also raise the
-lower bounds of grpcio and protobuf in pyproject.toml; scripts/test_sdk verifies them.
+Generated code needs gRPC and protobuf at least as new as its generator, and users of the SDK choose
+their own versions. The generator is therefore pinned to the oldest release for Python 3.13, which
+writes code for protobuf 5. It is installed apart from the development environment. To raise it,
+also raise the lower bounds of grpcio and protobuf in pyproject.toml; scripts/test_sdk tests them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "rendezvous_raft" / "_proto"
-TOOLS = ("grpcio-tools==1.72.1", "mypy-protobuf==5.1.0")
+TOOLS = ("grpcio-tools==1.66.2", "mypy-protobuf==5.1.0")
 PYTHON_MAX = (3, 13)
 """The newest Python for which that grpcio-tools was released."""
 PACKAGE = "rendezvous_raft._proto.rendezvous.v1"
@@ -30,6 +30,11 @@ COMPAT_PROTOS = ("main", "words23")
 """Only messages are generated for these: `server/compat/` registers their handlers itself."""
 HEADER = "# pyright: basic, reportAttributeAccessIssue=false\n"
 """Silences what pyright says about generated code, in every editor that opens it."""
+VERSION_CHECK = re.compile(
+    r"from google.protobuf import runtime_version .*\n|_runtime_version.Validate\w+\([^)]*\)\n"
+)
+"""With this check, protobuf 6.30 warns at each import of code for protobuf 5, which it supports.
+The lower bound in pyproject.toml already excludes the versions that are too old."""
 
 
 def install_tools() -> Path:
@@ -76,7 +81,7 @@ def generate(out: Path) -> None:
         for run in (command + messages + services + files, command + messages + compat):
             subprocess.run(run, check=True, env=environment)
     for file in (out / name for name in tree(out)):
-        text = file.read_text()
+        text = VERSION_CHECK.sub("", file.read_text())
         text = re.sub(r"\bfrom rendezvous\.v1 import", f"from {PACKAGE} import", text)
         text = re.sub(r"\bimport rendezvous\.v1\.", f"import {PACKAGE}.", text)
         text = re.sub(r"(?<![\w./'\"])rendezvous\.v1\.(\w+_pb2)", rf"{PACKAGE}.\1", text)

@@ -6,7 +6,7 @@ import warnings
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as rendezvous_dot_v1_dot_admin__service__pb2
 
-GRPC_GENERATED_VERSION = '1.72.1'
+GRPC_GENERATED_VERSION = '1.66.2'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
