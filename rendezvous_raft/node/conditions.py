@@ -149,7 +149,8 @@ class Condition:
         self.unregistered: tuple[BranchId, ...] = ()
         self.error: errors.RendezvousError | None = None
         self.times_blocked = 0
-        """How many evaluations found a branch that was open, or required and missing."""
+        """How many evaluations found a branch that was open, or required and missing. A branch that
+        rule S5 hides counts only if it closes while the confirmation (S5.3) is outstanding."""
         self.held_by: BranchId | None = None
         """One branch that blocks it: open, or required and missing. As long as it does, no other
         branch matters."""
@@ -202,7 +203,7 @@ class Condition:
         elif request is None:
             self.is_over = self._is_over_without_request(state)
         elif self._is_blocked(state, request):
-            self.times_blocked += 1
+            self.times_blocked += self.held_by is not None
         elif not self.awaits_registration or self._has_appeared(request):
             self.unregistered = self._find_unregistered(state)
             # A branch that is not registered yet may be the first of its service.
@@ -230,7 +231,17 @@ class Condition:
         in_scope = queries.open_in_scope(
             state, request, scope, mutual_waits=False, examined_max=WATCHED_MAX
         )
-        return not all(map(self._is_released, in_scope))
+        return not all(self._is_released(one) or self._may_be_hidden(state, one) for one in in_scope)
+
+    def _may_be_hidden(self, state: State, branch: Branch) -> bool:
+        """Estimates rule S5 from a few leases, without evaluating the waits that hold them."""
+        return queries.gives_way(self.scope) and any(
+            queries.may_release(lease.scope, self.scope)
+            for hides in ((branch.service, None), (Service(""), branch.zone))
+            for lease in islice(
+                state.leases_hiding.get((self.request_id, hides), {}).values(), WATCHED_MAX
+            )
+        )
 
     def _is_over_without_request(self, state: State) -> bool:
         """Decides about a request that has expired, may still be registered, or is a mistake."""
@@ -263,7 +274,9 @@ class Condition:
             return branch.is_open_in(self.scope.region) and not self._is_released(branch)
 
         watched = (*self._watched, self.held_by) if self.held_by else self._watched
-        self.arrivals += not all(map(is_pending, watched))
+        if not all(map(is_pending, watched)):
+            self.arrivals += 1
+            self.times_blocked += self.unconfirmed_since is not None
         in_scope = queries.open_in_scope(
             state, request, self.scope, mutual_waits=False, examined_max=WATCHED_MAX
         )

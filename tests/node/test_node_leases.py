@@ -249,7 +249,7 @@ async def test_a_renewal_after_the_question_releases(bench: NodeBench) -> None:
     told_elsewhere(bench, scope(zone="b"))
     call = await bench.blocked(bench.wait(scope(zone="a")))
     told_elsewhere(bench, scope(zone="b"))
-    assert (await call).outcome is WaitOutcome.BLOCKED
+    assert (await call).outcome is WaitOutcome.IMMEDIATE
     assert now_s() == 1_000
 
 

@@ -376,6 +376,24 @@ async def test_a_wait_that_ends_before_its_turn_knows_whether_it_was_blocked(
     assert (await call).prevented is prevented
 
 
+async def test_a_wait_that_gives_way_from_the_start_was_not_blocked_before_its_turn(
+    bench: NodeBench, busy: list[str]
+) -> None:
+    # semantics: R2
+    bench.opened(branch("b1", "eu"))
+    for zone in "ab":
+        bench.opened(branch(zone, "eu", zone=zone), request_id="r2")
+    bench.start(bench.wait(scope(zone="b"), request_id="r2"))
+    await advance(1)
+    for number in range(20):
+        bench.start(bench.wait(scope("post", region="eu", waiter=f"w{number}")))
+    busy.clear()
+    call = bench.start(bench.wait(scope(zone="a"), request_id="r2"))
+    await settle()
+    assert "r2" not in busy, "the evaluations pause"
+    assert (await call).outcome is WaitOutcome.IMMEDIATE
+
+
 async def test_equal_waits_are_evaluated_once(bench: NodeBench, busy: list[str]) -> None:
     # semantics: R5
     bench.opened(branch("b1", "eu"))

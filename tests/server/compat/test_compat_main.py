@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+from support.waiting import until
 from wire_tables import OriginalClient
 
 from rendezvous_raft import AsyncClient
@@ -323,12 +325,25 @@ async def test_the_functions_of_the_original_benchmark(
     assert (after.prevented_inconsistency, after.timed_out) == (False, False)
 
 
-async def test_a_wait_that_a_mutual_wait_releases_has_prevented_an_inconsistency(main, server):
+@pytest.mark.parametrize("first", "ab")
+@pytest.mark.parametrize(
+    "waits",
+    [
+        {"a": {"acsl": "a"}, "b": {"acsl": "b"}},
+        {"a": {"acsl": "a", "current_service": "a"}, "b": {"service": "a", "current_service": "b"}},
+    ],
+    ids=["zones", "services"],
+)
+async def test_a_wait_that_gives_way_has_prevented_something_only_if_it_came_first(
+    main, server, waits, first
+):
     # semantics: R2
-    of_first, _ = [await a_branch(main, "eu", rid="r", acsl=zone) for zone in "ab"]
-    first = await blocked(server, main.call("Wait", rid="r", acsl="a"))
-    second = asyncio.create_task(main.call("Wait", rid="r", acsl="b"))
-    answer = await first
-    await main.call("CloseBranch", bid=of_first.bid, region="eu")
-    await second
-    assert (answer.prevented_inconsistency, answer.timed_out) == (True, False)
+    of_a, _ = [await a_branch(main, "eu", rid="r", acsl=name, service=name) for name in "ab"]
+    calls = {}
+    for name in (first, "b" if first == "a" else "a"):
+        calls[name] = asyncio.create_task(main.call("Wait", rid="r", **waits[name]))
+        await until(lambda: server.node.replicator.state.state.leases)
+    answer = await calls["a"]
+    await main.call("CloseBranch", bid=of_a.bid, region="eu")
+    assert (await calls["b"]).prevented_inconsistency
+    assert (answer.prevented_inconsistency, answer.timed_out) == (first == "a", False)
