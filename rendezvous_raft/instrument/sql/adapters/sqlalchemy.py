@@ -13,8 +13,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, NullPool, QueuePool
+from sqlalchemy import log
+from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
+from sqlalchemy.pool import NullPool, QueuePool, _ConnectionRecord
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rendezvous_raft.instrument.patcher import Hook
@@ -30,26 +32,23 @@ _engines: WeakKeyDictionary[Engine, None] = WeakKeyDictionary()
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields the hooks."""
-    yield Engine, "__init__", _create
-    yield Engine, "connect", _connect  # it may be older than the instrumentation
+    # Each new engine asks for its logger. The constructor itself must stay as it is, because
+    # create_engine() reads the valid options from the constructor's code.
+    yield log, "instance_logger", _note_engine
+    yield Engine, "connect", _note_engine  # it may be older than the instrumentation
+    yield _ConnectionRecord, "_ConnectionRecord__connect", _set_up
     yield Connection, "_execute_context", _execute
 
 
-def _create(_: object, original: Hook, engine: Any, /, *arguments: Any, **options: Any) -> None:
-    original(engine, *arguments, **options)
-    _note(engine)
-
-
-def _connect(_: object, original: Hook, engine: Any, /, *arguments: Any, **options: Any) -> Any:
-    _note(getattr(engine, "_proxied", engine))
-    return original(engine, *arguments, **options)
-
-
-def _note(engine: Any) -> None:
-    if engine not in _engines:
+def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    if arguments and isinstance(engine := getattr(arguments[0], "_proxied", arguments[0]), Engine):
         _engines[engine] = None
-        # The queries with which a dialect sets itself up must neither wait nor move.
-        engine.dialect.initialize = suppress()(engine.dialect.initialize)
+    return original(*arguments, **options)
+
+
+def _set_up(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    with suppress():  # the queries that set a connection up neither wait nor move
+        return original(*arguments, **options)
 
 
 def _execute(
@@ -65,7 +64,7 @@ def _execute(
         moved = run(primary.choose(owner, link, str(arguments[2]), candidates, stack))
         if moved is None:
             return original(connection, *arguments, **options)
-        if not connection.in_transaction():
+        if getattr(connection, "_is_future", True) and not connection.in_transaction():
             connection._autobegin()  # as its own query would
         result = original(moved, *arguments, **options)
         if result.returns_rows:
