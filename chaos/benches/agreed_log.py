@@ -262,6 +262,10 @@ class LogReplicator:
         post: schedules a callback on the event loop of the process.
     """
 
+    cut_off: str | None = None
+    """See `Replicator.cut_off`."""
+    _halt_listener: Callable[[str], None] | None = None
+
     def __init__(
         self, log: AgreedLog, name: str, *, clock: Clock, limits: NodeLimits, post: Post
     ) -> None:
@@ -345,6 +349,8 @@ class LogReplicator:
             errors.NotReady(f"the node has halted: {reason}"),
             errors.OutcomeUnknown(f"the node has halted: {reason}"),
         )
+        if self._halt_listener is not None:
+            self._halt_listener(reason)
 
     def _refuse_unless_running(self) -> None:
         if self._halted is not None or not self._is_running:
@@ -366,6 +372,10 @@ class LogReplicator:
     def state_bytes_max(self) -> int:
         """See `Replicator.state_bytes_max`."""
         return NodeLimits().state_bytes_max
+
+    def set_halt_listener(self, halted: Callable[[str], None]) -> None:
+        """See `Replicator.set_halt_listener`."""
+        self._halt_listener = halted
 
     def set_listener(self, listener: AppliedListener, state_replaced: Callable[[], None]) -> None:
         """See `Replicator.set_listener`."""

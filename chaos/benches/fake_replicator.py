@@ -57,6 +57,9 @@ class Fault:
 class FakeReplicator:
     """Implements `node.ports.Replicator` with a real state machine, under control of a test."""
 
+    cut_off: str | None = None
+    """See `Replicator.cut_off`."""
+
     def __init__(self, clock: Clock, limits: StateLimits | None = None) -> None:
         self.holding = False
         """Whether proposals wait until `commit` is called."""
@@ -179,6 +182,9 @@ class FakeReplicator:
         """See `Replicator.state`."""
         return self._machine
 
+    def set_halt_listener(self, halted: Callable[[str], None]) -> None:
+        """Does nothing, because this engine never halts by itself."""
+
     def set_listener(self, listener: AppliedListener, state_replaced: Callable[[], None]) -> None:
         """See `Replicator.set_listener`."""
         self._listener = listener
@@ -283,6 +289,7 @@ class FakeReplicator:
             not_member=self.removed,
             members=self.members,
             halted=self.halted,
+            cut_off=self.cut_off,
             command_version=self.command_version,
             identity=self.identity,
         )

@@ -63,6 +63,8 @@ class MemberStatus:
     silent_s: float | None = None
     """For how long the member has not answered this leader, once that exceeds an election timeout.
     The connections of a frozen process stay open."""
+    diverged: str | None = None
+    """The member's `ClusterStatus.diverged`, as it last answered this node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,21 @@ class ClusterStatus:
     """What is wrong with that setting, and why the leader is not in a better region."""
     unstored_start: str | None = None
     """Why the start of this node or of a peer may not be on the other one's disk yet."""
+    cut_off: str | None = None
+    """See `Replicator.cut_off`."""
+    diverged: str | None = None
+    """How this node's history or state differs from the cluster's. The node has then halted, and
+    halts again after a restart, until an operator replaces its files."""
+    pending_sync_s: float = 0.0
+    """For how long the oldest change that is not on disk has waited; 0 if there is none."""
+    damaged_snapshot: str | None = None
+    """What is wrong with the newest snapshot file, until the node has written another one."""
+    damaged_snapshots: int = 0
+    """How many damaged snapshot files this process has found."""
+    slow_disk_handovers: int = 0
+    """How often this process gave up the leadership because its disk was slow."""
+    state_checks: int = 0
+    """How often this process, as the leader, has compared its state with other members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +205,19 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
 
         It is the smallest limit of this node and of the other members that it has heard from.
         """
+        ...
+
+    @property
+    def cut_off(self) -> str | None:
+        """Why this node cannot keep up with a majority now, or None. Cheap.
+
+        It has halted, has had no leader for longer than an election takes, is not heard by its
+        leader, or has a full or hanging disk. Other members may be able to serve its callers.
+        """
+        ...
+
+    def set_halt_listener(self, halted: Callable[[str], None]) -> None:
+        """Sets the callback that gets `ClusterStatus.halted` at the moment of a halt."""
         ...
 
     def set_listener(

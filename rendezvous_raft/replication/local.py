@@ -43,6 +43,10 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
     `cluster_id` is the name of the cluster in backups.
     """
 
+    cut_off: str | None = None
+    """See `Replicator.cut_off`."""
+    _halt_listener: Callable[[str], None] | None = None
+
     def __init__(
         self,
         member: MemberConfig,
@@ -79,6 +83,10 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
     def identity(self) -> int:
         """See `Replicator.identity`. Each start founds a new cluster, because nothing is stored."""
         return self._identity
+
+    def set_halt_listener(self, halted: Callable[[str], None]) -> None:
+        """See `Replicator.set_halt_listener`."""
+        self._halt_listener = halted
 
     def set_listener(
         self, listener: Callable[[Sequence[ResultT]], None], state_replaced: Callable[[], None]
@@ -159,6 +167,7 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
                 ),
             ),
             halted=self._halted,
+            cut_off=self.cut_off,
             command_version=self._kind.command_version,
             identity=self._identity,
         )
@@ -239,3 +248,6 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
                 errors.NotReady(f"the node has halted: {error}"),
                 errors.InternalError(f"the node has halted: {error}"),
             )
+            self.cut_off = f"this node has halted: {error}"
+            if self._halt_listener is not None:
+                self._halt_listener(self._halted)

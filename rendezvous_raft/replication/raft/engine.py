@@ -92,7 +92,12 @@ from rendezvous_raft.replication.raft.snapshot_transfer import (
     SnapshotPolicy,
     Snapshots,
 )
-from rendezvous_raft.replication.raft.status import Condition, cluster_status, why_proposals_wait
+from rendezvous_raft.replication.raft.status import (
+    Condition,
+    cluster_status,
+    why_cut_off,
+    why_proposals_wait,
+)
 from rendezvous_raft.replication.raft.turns import Turns, halt_on_error
 from rendezvous_raft.replication.replica import Replica
 from rendezvous_raft.types import NodeName, RequestId, Revision
@@ -138,6 +143,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     """See `Replicator.identity`."""
 
     _reported_leader: str | None = None
+    _halt_listener: Callable[[str], None] | None = None
 
     # Parts that exist once the files are open
     _recovered: Recovered
@@ -248,6 +254,19 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         A node without a seat takes no turns, so it returns the present.
         """
         return self._turns.last_s if self._running else self._clock.monotonic_s()
+
+    @property
+    def cut_off(self) -> str | None:
+        """See `Replicator.cut_off`."""
+        if self._condition.halted is not None:
+            return f"this node has halted: {self._condition.halted}"
+        if not self._running:
+            return "this node is not a member of a cluster yet"
+        return why_cut_off(self._raft, self._store)
+
+    def set_halt_listener(self, halted: Callable[[str], None]) -> None:
+        """See `Replicator.set_halt_listener`."""
+        self._halt_listener = halted
 
     def set_listener(
         self, listener: Callable[[Sequence[ResultT]], None], state_replaced: Callable[[], None]
@@ -499,6 +518,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             waiting=None if self._founding is None else self._why_waiting(),
             log_size_bytes=self._store.log_size_bytes if self._running else 0,
             preference=self._preference,
+            cut_off=self.cut_off,
+            pending_sync_s=self._store.pending_s if self._running else 0.0,
         )
 
     def _why_waiting(self) -> str:
@@ -804,6 +825,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             errors.NotReady(f"the node has halted: {reason}"),
             errors.OutcomeUnknown(f"the node has halted: {reason}"),
         )
+        if self._halt_listener is not None:
+            self._halt_listener(reason)
 
     def leader_changed(self) -> None:
         """Sends the batches in flight to the new leader."""

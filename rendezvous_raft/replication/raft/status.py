@@ -8,6 +8,7 @@ from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import ClusterStatus, MemberStatus
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.port import Links
+from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.preferred_leader import PreferredLeader
 from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.types import Revision, Role
@@ -41,6 +42,8 @@ def cluster_status(
     waiting: str | None,
     log_size_bytes: int,
     preference: PreferredLeader | None,
+    cut_off: str | None,
+    pending_sync_s: float,
 ) -> ClusterStatus:
     """Returns the status of `member`. `raft` is None before it takes part in Raft."""
     membership = listed if raft is None else raft.membership
@@ -73,6 +76,8 @@ def cluster_status(
         preferred_leader_regions=preference.regions if preference else (),
         preferred_leader_notes=preference.notes if preference else (),
         unstored_start=None if links is None else links.unstored_start(),
+        cut_off=cut_off,
+        pending_sync_s=round(pending_sync_s, 3),
     )
 
 
@@ -115,6 +120,23 @@ def _member_status(
         problem=problem,
         silent_s=silent_s,
     )
+
+
+def why_cut_off(raft: Raft, store: DurableLog) -> str | None:
+    """Returns why a running member cannot keep up with a majority, or None."""
+    timeout_s, pending_s = raft.timers.election_max_s, store.pending_s
+    if store.read_only is not None:
+        return f"this node cannot write to its disk: {store.read_only}"
+    # Each slow sync releases a follower's replies. That moment must not count as a recovery.
+    stays_slow = pending_s and store.last_round_s > timeout_s and not raft.is_leader
+    if stays_slow or pending_s > 2 * timeout_s:
+        return "the disk of this node hangs, or is too slow"
+    if raft.leader is None:
+        is_overdue = raft.clock() - raft.leaderless_since_s > timeout_s
+        return "this node has no leader" if is_overdue else None
+    if raft.lag.is_unheard and not raft.is_leader:
+        return f"the leader {raft.leader} does not hear this node"
+    return None
 
 
 def why_proposals_wait(

@@ -171,7 +171,7 @@ _FIELDS: dict[str, dict[str, type]] = {
 }
 """The fields of each type of message, besides its `type` and the sender's `term`."""
 _NEWER_FIELDS: dict[str, dict[str, type]] = {
-    "append": {"match": int, "match_term": int},
+    "append": {"match": int, "match_term": int, "unheard": bool},
     "join": {"address": str},
     "append_reply": {"preference": int, "can_lead": bool},
     "timeout_now": {"chosen": bool},

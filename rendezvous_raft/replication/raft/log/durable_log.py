@@ -110,6 +110,13 @@ class DurableLog:
         """Why the log accepts no entries, such as a full disk. None if it has room."""
         self.sync_seconds = 0.0
         """Duration of the last sync."""
+        self.last_round_s = 0.0
+        """The same, with the time that the sync waited for the worker."""
+        self._round_began_s = 0.0
+        self._waiting_since_s: float | None = None
+        """When the oldest change was made that no sync has taken yet."""
+        self._syncing_since_s: float | None = None
+        """When the oldest change of the running sync was made."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._on_synced: Callable[[], None]
         self._scheduled = False
@@ -167,6 +174,15 @@ class DurableLog:
     def log_size_bytes(self) -> int:
         """The size of the log's files."""
         return self._wal.size_bytes
+
+    @property
+    def pending_s(self) -> float:
+        """For how long the oldest change that is not on disk has waited; 0 if there is none."""
+        since_s = self._syncing_since_s
+        return 0.0 if since_s is None else self._now_s() - since_s
+
+    def _now_s(self) -> float:
+        return 0.0 if self._loop is None else self._loop.time()
 
     @property
     def term(self) -> int:
@@ -447,6 +463,8 @@ class DurableLog:
 
     def _changed(self) -> None:
         self.position += 1
+        if self._waiting_since_s is None and self._loop is not None:
+            self._waiting_since_s = self._loop.time()
         self._schedule_round()
 
     def _schedule_round(self) -> None:
@@ -464,6 +482,8 @@ class DurableLog:
         self._void.clear()
         work = _Round(self.position, log, metadata, void)
         self._round_done = asyncio.Event()
+        self._round_began_s = self._now_s()
+        self._syncing_since_s, self._waiting_since_s = self._waiting_since_s, None
         self._run_round(work)
 
     def _run_round(self, work: _Round) -> None:
@@ -509,6 +529,7 @@ class DurableLog:
         if self._worker.failed:
             return
         self.synced = work.position
+        self._syncing_since_s, self.last_round_s = None, self._now_s() - self._round_began_s
         if not self._metadata_file.has_reserve and self.read_only is None:
             self.read_only = "the last free space was needed to store the term"
         if work.void:

@@ -158,6 +158,8 @@ class Lag:
     catching_up: bool = True
     """Whether it has yet to reach that index after a start, a gap in its log, or a chunk of a
     snapshot. One entry can be large, so no count of entries says this."""
+    is_unheard: bool = False
+    """Whether the leader says that the follower has been silent for an election timeout."""
 
     def heard(self, commit_index: int) -> None:
         """Records that a leader has committed up to this index."""

@@ -231,6 +231,8 @@ class Raft:
         self._votes: set[NodeName] = set()
         self._leader_heard_s = float("-inf")
         self._lost_leader: NodeName | None = None
+        self.leaderless_since_s = clock()
+        """When this member started, or last knew a leader. Valid while it knows none."""
         self._leader_disconnected = False
         self._verified = (0, 0)
         """A term, and the last entry of this log that the leader of that term has verified."""
@@ -652,6 +654,8 @@ class Raft:
     def _become_follower(self, term: int, leader: NodeName | None) -> None:
         """Follows a newer term or another leader (paper 5.1)."""
         was = (self.term, self.leader)
+        if self.leader is not None:
+            self.leaderless_since_s = self.clock()
         if term > self.term:
             self._state.set_term(term, None)
         if self._state.role is not Role.FOLLOWER:
@@ -666,6 +670,7 @@ class Raft:
     def _forget_leader(self) -> None:
         if self.leader is not None:
             self._lost_leader, self._state.leader = self.leader, None
+            self.leaderless_since_s = self.clock()
             self.host.leader_changed()
 
     def _hears_leader(self) -> bool:
@@ -946,20 +951,20 @@ class Raft:
     def _send_append(self, peer: NodeName, first: int, entries: list[tuple[bytes, int]]) -> None:
         progress = self.progress[peer]
         progress.commit_sent = self.commit_index
-        self.links.send(
-            peer,
-            {
-                "type": "append",
-                "term": self.term,
-                "round": self._round,
-                "prev_index": first - 1,
-                "prev_term": self.log.term_at(first - 1) or 0,
-                "entries": entries,
-                "commit": self.commit_index,
-                "match": progress.match_index,
-                "match_term": self.log.term_at(progress.match_index) or 0,
-            },
-        )
+        message = {
+            "type": "append",
+            "term": self.term,
+            "round": self._round,
+            "prev_index": first - 1,
+            "prev_term": self.log.term_at(first - 1) or 0,
+            "entries": entries,
+            "commit": self.commit_index,
+            "match": progress.match_index,
+            "match_term": self.log.term_at(progress.match_index) or 0,
+        }
+        if self.silent_s(peer) is not None:
+            message["unheard"] = True
+        self.links.send(peer, message)
 
     def _on_append_reply(self, sender: NodeName, message: Message) -> None:
         if not self.is_leader:
@@ -1055,6 +1060,7 @@ class Raft:
     def _on_append(self, sender: NodeName, message: Message) -> None:
         self._follow(sender)
         self.lag.heard(message["commit"])
+        self.lag.is_unheard = message.get("unheard", False)
         prev_index, entries = message["prev_index"], message["entries"]
         if not prev_index or self.installing:
             self._reply_append(sender, message, ok=True)
