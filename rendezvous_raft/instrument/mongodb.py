@@ -225,7 +225,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             rules = [replace(rule, trust_connection=False) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
-        async def move(rule: Rule, late: Mapping[str, str]) -> bool:
+        async def move(rule: Rule, late: Mapping[str, str], _left_s: float) -> bool:
             has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False

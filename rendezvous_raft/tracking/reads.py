@@ -483,7 +483,7 @@ class _Read:
         budgets = self._memory.budget, self._memory.cookie_budget
         waited_s = sum(one.spent_s(self._began_s) for one in budgets) + now_s - self._began_s
         is_due = witness is None or waited_s >= rule.primary_after or self._is_last_round()
-        if is_due and await source.move(rule, late):
+        if is_due and await source.move(rule, late, max(map(self._left_s, self._needs))):
             if witness is not None:
                 witness.late_until_s = now_s + LATE_S
             raise _Moved

@@ -147,6 +147,9 @@ class Source:
     """Gets a rule and the origin of each missing marker. It may leave markers to `origin`."""
     hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
-    move: Callable[[Any, Mapping[str, str]], Awaitable[bool]] | None = None
-    """Gets a rule and the origin of each late marker, and chooses a primary that has them for the
-    read. False: the process knows none."""
+    move: Callable[[Any, Mapping[str, str], float], Awaitable[bool]] | None = None
+    """Chooses the primary for the read, if it can prove that this server replicates that primary.
+
+    It gets a rule, the origin of each late marker, and the seconds that the request has left. As a
+    last resort, it may get no marker and no time. A repeated False is cheap. After True, the read
+    passes `Reader.wait` on the primary, with a source that cannot move."""

@@ -76,7 +76,7 @@ async def choose(
     reach = await aside.catalog.reach(statement, rules, aside.ask)
     chosen = []
 
-    async def move(rule: Rule, late: Mapping[str, str]) -> bool:
+    async def move(rule: Rule, late: Mapping[str, str], _left_s: float) -> bool:
         if reach.written or (settings := await lookout.settings()) is None:
             return False
         for candidate in candidates():

@@ -311,7 +311,7 @@ class Deployment(World):
             origin, witness = of.shard.place, process.connection(of)
             return Source("db:5432/app", of.look, lambda: origin, None, witness, of.explain, **more)
 
-        async def move(rule, branch_ids):
+        async def move(rule, branch_ids, left_s):
             # The application does not say which of its databases belong together.
             for shard in sorted(self.shards, key=lambda one: one is server.shard):
                 if await process.reader.has_markers(rule, source(shard.primary), branch_ids):
