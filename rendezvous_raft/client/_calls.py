@@ -5,7 +5,6 @@ Both clients and the registrations of the background share this module. Nothing 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, cast
@@ -34,6 +33,7 @@ from rendezvous_raft.client.checks import check_names, check_policy
 from rendezvous_raft.context import LOST, Session, current_session
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX, NodeLimits
+from rendezvous_raft.system import clock
 from rendezvous_raft.types import WaitOutcome, identity_text
 
 if TYPE_CHECKING:
@@ -71,6 +71,18 @@ class Routes:
         """See `Router.reported`."""
         if message or self.router is not None:
             self.sharded().reported(endpoint, message)
+
+    @property
+    def failed_at(self) -> float:
+        """The latest `Retries.failed_at` of all shards."""
+        shards = () if self.router is None else self.router.map.shards
+        others = [self.sharded().retries_of(shard.name) for shard in shards]
+        return max(retries.failed_at for retries in (self.home, *others))
+
+    def retries_of_request(self, request_id: str) -> Retries:
+        """Returns the endpoints of the shard that answers for a request."""
+        router = self.router
+        return self.home if router is None else router.retries_of(router.owner_of(request_id))
 
     def _retries_for(self, endpoints: Sequence[str]) -> Retries:
         home = self.home
@@ -140,7 +152,7 @@ class Call(Generic[AnswerT, ResultT]):
                 self.shard = router.shard_for(self.content)
             retries = router.retries_of(self.shard)
         self._retries = retries
-        self._started_at = self.sent_at = now = time.monotonic()
+        self._started_at = self.sent_at = now = clock.monotonic()
         deadline = now + self.timeout_s
         self.attempt = retries.first(self.method.kind, now, deadline, self._blocked_until())
 
@@ -148,28 +160,34 @@ class Call(Generic[AnswerT, ResultT]):
         """Reports an attempt to the hooks. Raises the last error if it is too late for a retry."""
         attempt = self.attempt
         if attempt.error is not None:  # The clock decides, because a pause may end late.
-            left_s = self._started_at + self.timeout_s - time.monotonic()
+            left_s = self._started_at + self.timeout_s - clock.monotonic()
             if left_s < min(RETRY_S_MIN, self.timeout_s / 10):
                 raise attempt.error
         if hooks is not None:
             hooks.attempt_started(
                 AttemptStarted(self.method.name, attempt.endpoint, attempt.number)
             )
-            self._reported = hooks, time.monotonic()
+            self._reported = hooks, clock.monotonic()
 
     def end_attempt(self, error: RendezvousError | None) -> None:
         """Reports the end of an attempt, once, if its start was reported."""
         if self._reported is not None:
             (hooks, began_at), self._reported = self._reported, None
             fact = self.method.name, self.attempt.endpoint, self.attempt.number
-            hooks.attempt_ended(AttemptEnded(*fact, time.monotonic() - began_at, error))
+            hooks.attempt_ended(AttemptEnded(*fact, clock.monotonic() - began_at, error))
 
-    def retry(self, error: RendezvousError, *, is_closed: bool) -> None:
+    def retry(self, error: RendezvousError, *, is_closed: bool, is_free: bool = False) -> None:
         """Chooses the next attempt, or raises the caller's error. A closed client allows none."""
-        now, kind, until = time.monotonic(), self.method.kind, self._blocked_until()
+        now, kind, until = clock.monotonic(), self.method.kind, self._blocked_until()
         deadline = now if is_closed else self._started_at + self.timeout_s
         self.attempt = self._retries.after(
-            self.attempt, error, kind, now=now, deadline=deadline, blocked_until=until
+            self.attempt,
+            error,
+            kind,
+            now=now,
+            deadline=deadline,
+            blocked_until=until,
+            is_free=is_free,
         )
         self.sent_at = now + self.attempt.pause_s
 

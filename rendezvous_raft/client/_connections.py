@@ -28,6 +28,7 @@ from rendezvous_raft.client._messages import EXECUTE_PATH, AnswerT, Method, Resu
 from rendezvous_raft.client._pipeline import Pipeline, StreamCall, timer
 from rendezvous_raft.client.background import Scheduler
 from rendezvous_raft.errors import Unavailable
+from rendezvous_raft.system import clock
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
@@ -48,11 +49,26 @@ SILENCE_S_MAX = 1.0
 FILES_CHECK_S = 1.0
 """Time between two looks at the TLS files. A change takes effect at the second look."""
 
+_TIME_S_MIN = 86_400.0
+
 _file_checks = Scheduler("rendezvous-tls")
 """Not the timer: a file system that hangs must not keep calls from timing out."""
 
 _PLAIN_CHANNEL = "grpc._channel"
 """The module of channels without interceptors, such as those of tracing libraries."""
+
+
+class RealTimeout(float):
+    """A timeout for gRPC that also works while an application's tests have frozen the time.
+
+    gRPC computes a deadline as `time.time() + timeout`, and compares it with the real clock.
+    """
+
+    __slots__ = ()
+
+    def __radd__(self, other: float) -> float:
+        is_time = other > _TIME_S_MIN or other == time.time()  # an interceptor may add a duration
+        return (clock.time() if is_time else other) + float(self)
 
 
 class Connection:
@@ -89,7 +105,8 @@ class Connection:
     ) -> StreamCall[AnswerT]:
         """Opens a subscription or watch."""
         open_call = self.channel.unary_stream(method.path, _serialize, method.answer.FromString)
-        call = open_call(request, timeout=STREAM_S_MAX, metadata=self._owner.metadata or None)
+        timeout = RealTimeout(STREAM_S_MAX)
+        call = open_call(request, timeout=timeout, metadata=self._owner.metadata or None)
         return cast("StreamCall[AnswerT]", call)
 
     def open_execute(
@@ -104,7 +121,7 @@ class Connection:
             stub = self.channel.stream_stream(
                 EXECUTE_PATH, _serialize, pb.ExecuteResponse.FromString
             )
-            call = stub(batches, timeout=timeout_s, metadata=self._owner.metadata)
+            call = stub(batches, timeout=RealTimeout(timeout_s), metadata=self._owner.metadata)
             return cast("StreamCall[pb.ExecuteResponse]", call)
         except BaseException:
             self.release()
@@ -141,7 +158,7 @@ class Connection:
 
     def answered(self) -> None:
         """Notes that the node answered a call."""
-        self._answered_at, self._silent_since = time.monotonic(), math.inf
+        self._answered_at, self._silent_since = clock.monotonic(), math.inf
 
     def received(self, response: pb.ExecuteResponse, *, is_first: bool) -> None:
         """Notes what a response on the shared stream says about the node and its shards."""
@@ -155,7 +172,7 @@ class Connection:
         if self._answered_at == -math.inf:
             return  # gRPC may still be connecting, and another channel would start over
         self._silent_since = max(self._answered_at, min(self._silent_since, started_at))
-        if time.monotonic() - self._silent_since >= SILENCE_S_MAX:
+        if clock.monotonic() - self._silent_since >= SILENCE_S_MAX:
             self._owner.forget(self)
 
 
@@ -214,7 +231,7 @@ class Connections:
         Raises:
             Unavailable: The client was closed.
         """
-        started_at = time.monotonic()
+        started_at = clock.monotonic()
         connection = self._acquire(endpoint, is_long=is_long)
         try:
             yield connection
@@ -275,7 +292,7 @@ class Connections:
 
     def _check_files_later(self) -> None:
         with suppress(RuntimeError):  # no thread can start; a refused call still reloads the files
-            when = time.monotonic() + FILES_CHECK_S
+            when = clock.monotonic() + FILES_CHECK_S
             _file_checks.call_at(when, _call_if_alive, weakref.WeakMethod(self._check_files))
 
     def _check_files(self) -> None:
@@ -288,7 +305,7 @@ class Connections:
         with self.lock:
             outdated = tuple(self.open)
             self.renew()
-        self.reloaded_at = time.monotonic()
+        self.reloaded_at = clock.monotonic()
         for connection in outdated:
             connection.outdate()
 

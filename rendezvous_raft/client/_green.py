@@ -32,6 +32,7 @@ from typing import Any, TypeVar
 import grpc
 
 from rendezvous_raft.client.background import are_threads_patched
+from rendezvous_raft.system import clock
 
 LIBRARIES = ("gevent", "eventlet")
 POLL_S_MIN = 0.001
@@ -75,8 +76,8 @@ def wait_for(call: grpc.Future[ResultT]) -> ResultT:
 
 def sleep_unless(event: threading.Event, seconds: float) -> None:
     """Does what `event.wait` does, also if that would block a real thread."""
-    end_s = time.monotonic() + seconds
-    while not event.is_set() and (left_s := end_s - time.monotonic()) > 0:
+    end_s = clock.monotonic() + seconds
+    while not event.is_set() and (left_s := end_s - clock.monotonic()) > 0:
         time.sleep(min(left_s, POLL_S_MAX))
 
 

@@ -19,7 +19,6 @@ import atexit
 import math
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -51,6 +50,7 @@ from rendezvous_raft.protocol.limits import (
     DEADLINE_SPREAD,
     GRPC_MESSAGE_BYTES_MAX,
 )
+from rendezvous_raft.system import clock
 
 BATCH_CALLS_MAX = BRANCHES_PER_CALL_MAX
 BATCH_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX // 2
@@ -130,7 +130,7 @@ class Item(Generic[AnswerT]):
     ) -> None:
         self.is_write = call.method.is_write
         self.wake, self.loop = wake, loop
-        self.started_at = now = time.monotonic()
+        self.started_at = now = clock.monotonic()
         self.deadline = now + call.prepare(attempt, now)
         self.method, self.request, self.size_bytes = call.method, call.content, call.size_bytes
         self.may_delay = call.may_delay
@@ -290,7 +290,7 @@ class Pipeline:
 
     def _check_now(self) -> None:
         with self._lock:
-            self._end_idle_streams(time.monotonic())
+            self._end_idle_streams(clock.monotonic())
 
     def suspend(self) -> list[threading.Event]:
         """Ends the streams on which no caller waits, and opens none until `resume`.
@@ -328,7 +328,7 @@ class Pipeline:
         """Replaces the stream by one that lasts beyond a deadline, and those of queued calls."""
         if self._is_suspended:
             return
-        now = time.monotonic()
+        now = clock.monotonic()
         deadline = max([deadline, now, *(item.deadline for item in tuple(self._queued))])
         stream = _Stream(now + STREAM_AGE_S_MAX, deadline + STREAM_AGE_S_MAX + END_S_MAX)
         self._idle_check_at = now + IDLE_S
@@ -449,7 +449,7 @@ class Pipeline:
                 return None  # such an exception has ended `_open`
             if not stream.is_aborted:
                 with suppress(RuntimeError, ValueError):  # no thread, or the connection is gone
-                    timeout_s = stream.deadline - time.monotonic()
+                    timeout_s = stream.deadline - clock.monotonic()
                     stream.call = self._link.open_execute(self._batches(stream), timeout_s)
                     return stream.call
             items = self._remove(stream)
@@ -499,7 +499,7 @@ class Pipeline:
 
     def _check(self, set_for: float) -> None:
         """Ends the calls whose time is over, and the streams that have nothing to do."""
-        now = time.monotonic()
+        now = clock.monotonic()
         with self._lock:
             if set_for != self._timer_at:
                 return  # an earlier run has replaced this one
@@ -559,7 +559,7 @@ def _in_series(items: list[AnyItem]) -> Iterator[Sequence[AnyItem]]:
 
 
 def _filled(batch: pb.ExecuteRequest, groups: Iterable[Sequence[AnyItem]]) -> pb.ExecuteRequest:
-    add, now, longest_ms = batch.items.add, time.monotonic(), 1
+    add, now, longest_ms = batch.items.add, clock.monotonic(), 1
     for group in groups:
         item, message = group[-1], add()
         message.sequence, request = item.sequence, item.request
@@ -623,9 +623,9 @@ def hurry() -> None:
 
 
 def _suspend() -> None:
-    deadline = time.monotonic() + END_S_MAX
+    deadline = clock.monotonic() + END_S_MAX
     for ended in [event for pipeline in _all_pipelines() for event in pipeline.suspend()]:
-        ended.wait(max(0.0, deadline - time.monotonic()))
+        ended.wait(max(0.0, deadline - clock.monotonic()))
 
 
 def _resume() -> None:

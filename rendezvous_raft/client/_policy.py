@@ -14,7 +14,7 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
    reads, which any node can serve, and after `Overloaded`, which calls for a pause.
 5. A retry after a definite error takes a token from the client's budget; an empty budget ends the
    call. Retries after an indefinite error are free: the caller must know whether a write happened,
-   and the pauses limit the load.
+   and the pauses limit the load. So are those of the background, whose queue limits the load.
 6. After an attempt of a write with an unknown outcome, the call can only succeed or end with an
    unknown outcome, because the first attempt may have changed something.
 """
@@ -22,6 +22,7 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -40,6 +41,8 @@ MAP_KEY = "rendezvous-shard-map-bin"
 """Trailing metadata of a unary write: the map, which a stream has in its responses."""
 ANY = ""
 """Stands for a shard in a call that concerns several. Every node passes it on to the others."""
+OUTAGE_ROUNDS = 2
+"""A cluster counts as down when a call has failed so many times on each endpoint."""
 _EXPONENT_MAX = 32  # 2 to this power exceeds every limit, but does not overflow
 
 
@@ -215,6 +218,8 @@ class Retries:
         must not send the next write there."""
         self.budget = RetryBudget(policy)
         self.chance = chance
+        self.failed_at = -math.inf
+        """When a call last failed repeatedly on all endpoints. A successful write resets it."""
 
     def first(
         self, kind: CallKind, now: float, deadline: float, blocked_until: float | None
@@ -228,6 +233,8 @@ class Retries:
         """Notes that an attempt has succeeded."""
         self._endpoints_for(kind).succeeded(attempt.endpoint)
         self.budget.deposit()
+        if kind is not _READ:
+            self.failed_at = -math.inf
 
     def _endpoints_for(self, kind: CallKind) -> Endpoints:
         return self.endpoints if kind is _READ else self.write_endpoints
@@ -241,11 +248,13 @@ class Retries:
         now: float,
         deadline: float,
         blocked_until: float | None = None,
+        is_free: bool = False,
     ) -> Attempt:
         """Returns the attempt that follows a failed one, or raises the error for the caller.
 
         Times are monotonic seconds. The call ends at `deadline`. The node may hold back its answer
-        until `blocked_until`; None means that it answers at once.
+        until `blocked_until`; None means that it answers at once. With `is_free`, the retry takes
+        nothing from the budget.
         """
         endpoints = self._endpoints_for(kind)
         endpoints.note(failed.endpoint, error, now)
@@ -253,12 +262,14 @@ class Retries:
         final = _final(error, failed.error if is_in_doubt else None)
         if failed.error is not None and _says_more(failed.error, final):
             final = failed.error
-        if now >= deadline or not self._may_retry(kind, error, now):
+        if now >= deadline or not self._may_retry(kind, error, now, is_free=is_free):
             raise final
         tried, pauses, pause_s = (*failed.tried, failed.endpoint), failed.pauses, 0.0
         endpoint = _next_endpoint(endpoints, kind, error, tried, now)
         if endpoint in tried or not _is_fault_of_endpoint(error):
             tried, pauses, pause_s = (), pauses + 1, self._pause_s(pauses, error, deadline - now)
+            if pauses >= OUTAGE_ROUNDS and _is_fault_of_endpoint(error):
+                self.failed_at = now
         if now + pause_s >= deadline:
             raise final
         if len(endpoints.names) > 1 and kind is not _NON_IDEMPOTENT:
@@ -275,13 +286,15 @@ class Retries:
             start = max(start, blocked_until)
         return deadline if deadline - start < attempt_s else start + attempt_s
 
-    def _may_retry(self, kind: CallKind, error: RendezvousError, now: float) -> bool:
+    def _may_retry(
+        self, kind: CallKind, error: RendezvousError, now: float, *, is_free: bool
+    ) -> bool:
         if isinstance(error, VisibilityUnknown):
             return False
         if not error.definite:
             return error.retryable and kind is not CallKind.NON_IDEMPOTENT
         # An attempt to connect costs the cluster nothing.
-        is_free = isinstance(error, Unreachable)
+        is_free |= isinstance(error, Unreachable)
         return error.retryable and (is_free or self.budget.withdraw(now))
 
     def _pause_s(self, rounds: int, error: RendezvousError, left_s: float) -> float:

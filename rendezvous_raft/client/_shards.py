@@ -6,7 +6,6 @@ with a stale one, is only slower: its configured endpoints forward each call to 
 
 from __future__ import annotations
 
-import time
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -15,6 +14,7 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client._policy import ANY, Retries
 from rendezvous_raft.protocol.shard_map import HOME, Shard, ShardMap, request_id_in, shard_of
+from rendezvous_raft.system import clock
 
 AVOID_S = 30.0
 """How long a shard gets no new requests after all its endpoints have failed a write."""
@@ -100,7 +100,7 @@ class Router:
         active = self._active
         if not active:
             return ulid
-        first, since = zlib.crc32(ulid.encode()), time.monotonic() - AVOID_S
+        first, since = zlib.crc32(ulid.encode()), clock.monotonic() - AVOID_S
         candidates = list(active)
         while True:
             name = candidates.pop(first % len(candidates))

@@ -14,14 +14,16 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.context.session import SUMMARY_SERVICE
 from rendezvous_raft.errors import RendezvousError, RequestNotFound
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.system import clock
 
 PATIENCE_S = 90.0
-"""How long the sender tries. The registrations of the writes end earlier."""
+"""How long the sender tries while the cluster is up."""
 PAUSE_S = 0.2
 """The pause between two attempts."""
 
@@ -44,11 +46,17 @@ def new_id(branch_ids: Iterable[str]) -> str:
     return _ids.branch_id(f"{SUMMARY_SERVICE}-{digest}")
 
 
-def register(call: ClientCall, session: Session, summary: str, branch_ids: Sequence[str]) -> None:
+def register(
+    call: ClientCall,
+    session: Session,
+    summary: str,
+    branch_ids: Sequence[str],
+    sit_out: Callable[[], bool],
+) -> None:
     """Blocks until the branches are registered, and then registers and closes their summary."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = clock.monotonic() + PATIENCE_S
     problem = "some of the writes that it stands for are not registered"
-    while time.monotonic() < deadline_s:
+    while clock.monotonic() < deadline_s:
         try:
             # A copy of the session, so that the request does not wait for its own summary.
             with use_session(Session(session.context)):
@@ -62,6 +70,9 @@ def register(call: ClientCall, session: Session, summary: str, branch_ids: Seque
             if not error.retryable and not isinstance(error, RequestNotFound):
                 break
         time.sleep(PAUSE_S)
+        if sit_out():
+            deadline_s = clock.monotonic() + PATIENCE_S
+    evidence.count_dropped("failed", 1)
     _log.error("Readers wait for the branch %s until they time out: %s", summary, problem)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import time
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -44,6 +43,7 @@ from rendezvous_raft.context import RequestScope, current_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
+from rendezvous_raft.system import clock
 from rendezvous_raft.types import Consistency, Status
 
 if TYPE_CHECKING:
@@ -1105,7 +1105,7 @@ class Client:
         if (router := self._routes.router) is not None:
             shard = router.shard_for(request) if shard is None else shard
             endpoints = router.retries_of(shard).endpoints
-        endpoint = endpoints.choose(time.monotonic())
+        endpoint = endpoints.choose(clock.monotonic())
         succeeded = partial(endpoints.succeeded, endpoint)
         try:
             with closing(self._transport.stream(endpoint, method, request)) as answers:
@@ -1114,7 +1114,7 @@ class Client:
         except DeadlineExceeded:
             raise  # the stream has reached its maximum age, which says nothing about the endpoint
         except RendezvousError as error:
-            endpoints.note(endpoint, error, time.monotonic())
+            endpoints.note(endpoint, error, clock.monotonic())
             raise
 
     def _timeout_s(self, timeout: Seconds | None, blocking_s: float | None = None) -> float:

@@ -23,22 +23,31 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
+from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.errors import Overloaded
+from rendezvous_raft.system import clock
 
 RUNNING_MAX = 1_000
 """Threads of `run_in_thread`."""
 FINISH_S_MAX = 10.0
 """How long a client or the process waits for the last calls."""
-EXIT_S_MIN = 2.0
-"""How long the exit waits during a long outage: time for one more attempt on a new connection."""
+SILENCE_S = 1.5
+"""`is_down` takes a cluster for down when it has answered nothing for this long."""
+EXIT_SILENCE_S = 4.0
+"""The same for the exit, which loses what it gives up. It leaves time for an election, or for the
+failover from an endpoint that does not answer."""
+LAST_PROBE_S = 1.0
+"""How long the exit waits at most during an outage: time for one attempt on a new connection."""
+OUTAGE_POLL_S = 0.5
+"""The pauses of `sit_out`."""
 POLL_S = 0.001
 """The pauses of `finish`. It polls, so that work needs no object that could wake it."""
 UNFINISHED = (
@@ -48,6 +57,21 @@ UNFINISHED = (
 
 _Due: TypeAlias = tuple[float, int, Callable[..., object], tuple[object, ...]]
 _log = logging.getLogger(__name__)
+
+
+class Backlog(Protocol):
+    """Work that waits for one shard. Times are monotonic seconds."""
+
+    silent_since: float
+    """When the shard last answered, or when the work began."""
+
+    @property
+    def failed_at(self) -> float:
+        """When a call last failed on all endpoints."""
+        ...
+
+    def probe_at(self, when_s: float) -> None:
+        """Sets the time of the next call during an outage."""
 
 
 class Scheduler:
@@ -87,7 +111,7 @@ class Scheduler:
     def _run(self, inbox: queue.SimpleQueue[_Due]) -> None:
         due: list[_Due] = []
         while True:
-            left_s = due[0][0] - time.monotonic() if due else None
+            left_s = due[0][0] - clock.monotonic() if due else None
             if left_s is not None and left_s <= 0:
                 _call(*heapq.heappop(due)[2:])
                 continue
@@ -117,8 +141,8 @@ node_hurries: list[Callable[[], None]] = []
 """These functions tell the nodes that somebody waits for the writes which the nodes delay."""
 pending: dict[object, object] = {}
 """The registrations and closes that have not ended, and the client of each."""
-failing_since: dict[object, float] = {}
-"""The clients whose pending registrations have only failed since some monotonic time."""
+backlogs: dict[Backlog, object] = {}
+"""The lanes of `batches.py` that have work, and the client of each."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
 _late_s_left = FINISH_S_MAX if getattr(threading, "_SHUTTING_DOWN", False) else 0.0
@@ -129,6 +153,43 @@ if an exit handler imports this module. Python has no public sign that these han
 def is_current() -> bool:
     """Returns whether the caller runs in the background, where it holds up no application."""
     return threading.current_thread().name in {"rendezvous-background", "rendezvous-worker"}
+
+
+def is_down(client: object = None) -> bool:
+    """Returns whether background work of a client is held up by an outage. None: of any client.
+
+    It does no I/O. Callers that would wait for registrations ask it first, and while they wait.
+    """
+    return any(_is_stuck(one, SILENCE_S) for one in _backlogs_of(client))
+
+
+def _backlogs_of(client: object) -> list[Backlog]:
+    return [one for one, owner in backlogs.copy().items() if client in (None, owner)]
+
+
+def _is_stuck(backlog: Backlog, silence_s: float) -> bool:
+    since = backlog.silent_since
+    return backlog.failed_at > since or clock.monotonic() - since > silence_s
+
+
+def _failed_at(client: Any) -> float:
+    """Returns when any call of a client last failed on all endpoints of a shard."""
+    return float(client._routes.failed_at)  # noqa: SLF001 - this module is a part of the clients
+
+
+def sit_out(client: object) -> bool:
+    """Blocks a worker of `run_in_thread` while the cluster is down. Returns whether it was.
+
+    A worker calls it between its attempts, and renews its patience after an outage. Only half of
+    the threads may stay for so long, because the queues need workers too.
+    """
+    if len(_threads) > RUNNING_MAX // 2:
+        return False
+    was_down = clock.monotonic() - _failed_at(client) < FINISH_S_MAX
+    while is_down(client):
+        was_down = True
+        time.sleep(OUTAGE_POLL_S)
+    return was_down
 
 
 def start_now() -> None:
@@ -150,7 +211,7 @@ def hurry() -> None:
         for batch in tuple(gathering):
             batch.send_by(0.0)
         for tell in node_hurries:
-            thread.call_at(time.monotonic(), tell)  # after the batches
+            thread.call_at(clock.monotonic(), tell)  # after the batches
 
 
 def run_in_thread(client: object, call: Callable[[], object]) -> Future[Any]:
@@ -186,26 +247,68 @@ def running(client: object = None) -> list[object]:
 
 
 def finish(client: object = None, timeout_s: float = FINISH_S_MAX) -> None:
-    """Blocks until the work of a client has ended, or the timeout has passed."""
-    deadline_s = time.monotonic() + timeout_s
+    """Blocks until the work of a client has ended, or the timeout has passed.
+
+    Without a client, it waits for all clients but those whose cluster has long been down.
+    """
+    now = clock.monotonic()
+    for one in _working_clients() if client is None else (client,):
+        if client is not None or not _has_long_failed(one, now):
+            _finish(one, now + timeout_s, lambda: False)
+
+
+def _has_long_failed(client: object, now: float) -> bool:
+    waiting = _backlogs_of(client)
+    return bool(waiting) and all(
+        max(one.silent_since + FINISH_S_MAX, now - FINISH_S_MAX) < one.failed_at for one in waiting
+    )
+
+
+def _working_clients() -> set[Any]:
+    return set((pending | _threads).values())
+
+
+def _finish(client: object, deadline_s: float, gives_up: Callable[[], bool]) -> None:
     for _ in range(2):  # the end of a registration may start the thread that closes its branch
         if unfinished := running(client):
             hurry()
         for work in unfinished:
             while work in pending or work in _threads:
-                if time.monotonic() >= deadline_s:
+                if clock.monotonic() >= deadline_s or gives_up():
                     return
                 time.sleep(POLL_S)
 
 
 def finish_for_exit() -> None:
-    """Calls `finish`. An outage counts from its start, or it would hold up each exiting worker."""
-    now = time.monotonic()
-    for client in set((pending | _threads).values()):
-        deadline_s = max(min(failing_since.get(client, now), now) + FINISH_S_MAX, now + EXIT_S_MIN)
-        finish(client, deadline_s - time.monotonic())
-    if pending:
-        _log.error(UNFINISHED, len(pending))
+    """Waits for all work, but not for the end of an outage. Counts and logs what is left."""
+    _finish_unless_down(_working_clients(), FINISH_S_MAX)
+    _report_unfinished()
+
+
+def _finish_unless_down(clients: Collection[Any], timeout_s: float) -> None:
+    began_s = clock.monotonic()
+    for client in filter(is_down, clients):
+        client.renew_connections()  # gRPC may pause before it connects again
+        for backlog in _backlogs_of(client):
+            backlog.probe_at(0.0)
+    for client in clients:
+        _finish(client, began_s + timeout_s, partial(_is_hopeless, client, began_s))
+
+
+def _is_hopeless(client: object, began_s: float) -> bool:
+    """Returns whether each shard for which a client has work has missed its last chance."""
+    if not (waiting := _backlogs_of(client)):
+        return _failed_at(client) >= began_s
+    is_late = clock.monotonic() > began_s + LAST_PROBE_S
+    return all(
+        _is_stuck(one, EXIT_SILENCE_S) and (is_late or one.failed_at >= began_s) for one in waiting
+    )
+
+
+def _report_unfinished() -> None:
+    if left := len(pending):
+        evidence.count_dropped("exit", left)
+        _log.error(UNFINISHED, left)
 
 
 def finish_first_at_exit() -> None:
@@ -217,17 +320,19 @@ def finish_first_at_exit() -> None:
 def _at_exit() -> None:
     global _late_s_left  # noqa: PLW0603
     finish_for_exit()
-    _late_s_left = EXIT_S_MIN if pending else FINISH_S_MAX
+    _late_s_left = 0.0 if pending else FINISH_S_MAX
 
 
 def finish_if_late(client: object) -> None:
     """Waits for the work that an exit handler begins after the exit has waited for all others."""
-    global _late_s_left
+    global _late_s_left  # noqa: PLW0603
     if _late_s_left > 0 and threading.current_thread() is threading.main_thread():
-        deadline_s = time.monotonic() + _late_s_left
-        finish(client, _late_s_left)
-        if (_late_s_left := deadline_s - time.monotonic()) <= 0:
-            _log.error(UNFINISHED, len(pending))
+        deadline_s = clock.monotonic() + _late_s_left
+        _finish_unless_down([client], _late_s_left)
+        _late_s_left = deadline_s - clock.monotonic()
+        if _late_s_left <= 0 or is_down(client):
+            _late_s_left = 0.0
+            _report_unfinished()
 
 
 def offer_summaries(client: object, session: Session | None = None) -> None:
@@ -245,7 +350,10 @@ def _summarise(client: object, session: Session, branch_ids: Sequence[str]) -> s
 
     hurry()
     summary = _summary.new_id(session.unacknowledged)
-    run_in_thread(client, partial(_summary.register, call, session, summary, branch_ids))
+    run_in_thread(
+        client,
+        partial(_summary.register, call, session, summary, branch_ids, partial(sit_out, client)),
+    )
     return summary
 
 
@@ -264,6 +372,6 @@ def _finish_imports() -> None:
 
 
 os.register_at_fork(before=_finish_imports)
-for _work in (gathering, pending, failing_since, _threads):
+for _work in (gathering, pending, backlogs, _threads):
     os.register_at_fork(after_in_child=_work.clear)  # the parent does this work
 hurry_hooks.append(hurry)

@@ -4,7 +4,11 @@ A writer only appends a record to the queue. The requests take turns, and each s
 gathered for it with one call. `StreamBatches` puts these calls on the stream, so a registration has
 no thread, coroutine, future or result. `ThreadBatches` serves the calls that have to block.
 
-During an outage the queue grows, and the writers notice nothing.
+During an outage the queue grows, and the writers notice nothing. A call that fails with a retryable
+error returns its branches to the queue. From then on, one call at a time probes the cluster, and
+the others follow when a probe has succeeded. So an outage of any length costs a few calls per
+second, and loses only the branches for which the queue has no room. Each shard has a lane of its
+own in the queue, so that a shard which is down delays no other.
 """
 # ruff: noqa: SLF001 - this module is a part of the clients
 
@@ -13,16 +17,15 @@ from __future__ import annotations
 import math
 import os
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
-from rendezvous_raft.client import background
+from rendezvous_raft.client import background, evidence
 from rendezvous_raft.client._calls import Call
 from rendezvous_raft.client._messages import (
     REGISTER_BRANCH,
@@ -31,23 +34,28 @@ from rendezvous_raft.client._messages import (
     draft_of,
     fields_of,
 )
+from rendezvous_raft.client._policy import OUTAGE_ROUNDS, Retries
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import Session
-from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName
+from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName, VisibilityUnknown
+from rendezvous_raft.system import clock
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._async_client import AsyncClient
     from rendezvous_raft.client._sync_client import Client
     from rendezvous_raft.client.transport import Sent
 
-REGISTRATION_S = 60.0
-"""How long the client tries to register a branch."""
+CALL_S = 20.0
+"""Timeout of one call. It suffices to pass several endpoints that do not answer."""
+PROBE_PAUSE_S_MIN = 0.05
+PROBE_PAUSE_S_MAX = 1.0
+"""The pause after a failed call doubles from the first value to the second."""
 CALLS_MAX = 900
-"""Calls of one client that are in progress, except those for which a writer waits."""
+"""Calls of one lane that are in progress, except those for which a writer waits."""
 THREADS_MAX = 32
-"""Workers of one queue, except those for which a writer waits."""
+"""Workers of one lane, except those for which a writer waits."""
 QUEUED_MAX = 100_000
-"""Branches of one client that wait for a call."""
+"""Branches in one queue, including those in flight. The queue drops and counts further ones."""
 BRANCHES_MAX = 128
 """Branches in one call. It stays within the limits of a call if each has the most regions."""
 
@@ -65,78 +73,160 @@ class Branch(Protocol):
 BranchT = TypeVar("BranchT", bound=Branch)
 
 
+class _Lane(Generic[BranchT]):
+    """The branches for one shard, and whether that shard answers. It is a `background.Backlog`."""
+
+    def __init__(self, retries: Retries, resume: Callable[[_Lane[BranchT]], None]) -> None:
+        self.retries = retries
+        self._resume = resume
+        self._waiting: OrderedDict[Session, list[BranchT]] = OrderedDict()
+        self._alone: set[BranchT] = set()
+        self.count = 0
+        """The branches that wait."""
+        self.calls = self.workers = 0
+        self.busy: set[Session] = set()
+        """The requests that occupy a worker."""
+        self.silent_since = clock.monotonic()
+        self._failed_at = -math.inf
+        self._pause_s = 0.0
+        """0 while the shard answers."""
+        self._probe_at = 0.0
+
+    @property
+    def failed_at(self) -> float:
+        """When a call last failed on all endpoints. A call in progress may know that already."""
+        return max(self._failed_at, self.retries.failed_at)
+
+    @property
+    def may_call(self) -> bool:
+        """Whether another call may begin. During an outage, only a probe that is due may."""
+        return not self._pause_s or (not self.calls and clock.monotonic() >= self._probe_at)
+
+    def append(self, branch: BranchT) -> None:
+        """Queues a new branch."""
+        self._waiting.setdefault(branch.session, []).append(branch)
+        self.count += 1
+
+    def take(self) -> list[BranchT]:
+        """Begins a call with the branches of the first request that is not busy, if any."""
+        for session in self._waiting:
+            if session not in self.busy:
+                branches = self._waiting.pop(session)
+                count = 1 if branches[0] in self._alone else BRANCHES_MAX
+                if len(branches) > count:
+                    branches, self._waiting[session] = branches[:count], branches[count:]
+                self._alone.discard(branches[0])
+                self.count -= len(branches)
+                self.calls += 1
+                return branches
+        return []
+
+    def end_call(self, branches: list[BranchT], error: BaseException | None) -> bool:
+        """Ends a call. Returns whether its branches are over; otherwise they wait again."""
+        self.calls -= 1
+        if _is_temporary(error):
+            self._back_off()
+        else:
+            self.silent_since, self._pause_s = clock.monotonic(), 0.0
+            if len(branches) == 1 or not isinstance(error, RendezvousError):
+                return True
+            self._alone.update(branches)  # the node may have refused only one of them
+        self._waiting.setdefault(branches[0].session, [])[:0] = branches
+        self.count += len(branches)
+        return False
+
+    def _back_off(self) -> None:
+        self._failed_at = now = clock.monotonic()
+        if self._pause_s and now < self._probe_at:
+            return  # calls that were in flight together count as one failure
+        self._pause_s = min(2 * self._pause_s or PROBE_PAUSE_S_MIN, PROBE_PAUSE_S_MAX)
+        self.probe_at(now + self._pause_s * (0.5 + 0.5 * self.retries.chance()))
+
+    def probe_at(self, when_s: float) -> None:
+        """Sets the monotonic time of the next probe."""
+        self._probe_at = when_s
+        with suppress(RuntimeError):  # no thread can start, so the next write resumes the lane
+            background.thread.call_at(when_s, self._resume, self)
+
+
+def _is_temporary(error: BaseException | None) -> bool:
+    is_retryable = isinstance(error, RendezvousError) and error.retryable
+    return is_retryable and not isinstance(error, VisibilityUnknown)
+
+
 class Batches(ABC, Generic[BranchT]):
     """The branches of one client that wait for a call. Thread-safe.
 
     It refers to the client only through the branches, and does not keep an idle one alive.
 
     Args:
-        end: Gets the branches whose call is over, and the error if it has failed.
+        end: Gets the branches whose last call is over, and the error if they were given up.
     """
 
     def __init__(self, end: Callable[[list[BranchT], BaseException | None], None]) -> None:
         self._tell_end = end
-        self._new: deque[BranchT] = deque()
-        """Writers append here without a lock. One thread at a time may use the other fields."""
-        self._waiting: OrderedDict[Session, list[BranchT]] = OrderedDict()
-        self._waiting_count = 0
-        self._alone: set[BranchT] = set()
+        self._unfinished: set[BranchT] = set()
+        self._lanes: dict[Retries, _Lane[BranchT]] = {}
+        """The lanes that have work. One thread at a time may use them."""
 
     def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer."""
-        if is_urgent or len(self._new) + self._waiting_count < QUEUED_MAX:
+        if is_urgent or len(self._unfinished) < QUEUED_MAX:
             try:
                 background.pending[self, branch] = branch.client
+                self._unfinished.add(branch)
                 self._accept(branch, is_urgent=is_urgent)
             except BaseException:  # such as from a signal handler; the branch may not be queued
                 background.pending.pop((self, branch), None)
+                self._unfinished.discard(branch)
                 raise
             background.finish_if_late(branch.client)
         else:
-            self._end([branch], Overloaded(f"not sent: {QUEUED_MAX} other calls are in progress"))
+            full = Overloaded(f"not sent: {QUEUED_MAX} other branches wait for the cluster")
+            self._end([branch], full, reason="queue_full")
 
     @abstractmethod
     def _accept(self, branch: BranchT, *, is_urgent: bool) -> None: ...
 
-    def _end(self, branches: list[BranchT], error: BaseException | None) -> None:
+    @abstractmethod
+    def _resume(self, lane: _Lane[BranchT]) -> None:
+        """Begins the calls that a lane allows."""
+
+    def _end(
+        self, branches: list[BranchT], error: BaseException | None, reason: str = "failed"
+    ) -> None:
+        if error is not None:
+            evidence.count_dropped(reason, len(branches))
+        self._unfinished.difference_update(branches)
         self._tell_end(branches, error)
         for branch in branches:
             background.pending.pop((self, branch), None)
 
-    def _sort(self) -> None:
-        for _ in range(len(self._new)):
-            branch = self._new.popleft()
-            self._waiting.setdefault(branch.session, []).append(branch)
-            self._waiting_count += 1
+    def _enqueue(self, branch: BranchT) -> _Lane[BranchT]:
+        retries = branch.client._routes.retries_of_request(branch.session.request_id)
+        if (lane := self._lanes.get(retries)) is None:
+            lane = self._lanes[retries] = _Lane(retries, self._resume)
+            background.backlogs[lane] = branch.client
+        lane.append(branch)
+        return lane
 
-    def _take(self, busy: Container[Session] = ()) -> list[BranchT]:
-        """Removes the branches for one call of the first request that is not busy."""
-        for session in self._waiting:
-            if session not in busy:
-                branches = self._waiting.pop(session)
-                count = 1 if branches[0] in self._alone else BRANCHES_MAX
-                if len(branches) > count:
-                    branches, self._waiting[session] = branches[:count], branches[count:]
-                self._alone.discard(branches[0])
-                self._waiting_count -= len(branches)
-                return branches
-        return []
-
-    def _split(self, branches: list[BranchT], error: BaseException | None) -> bool:
-        """Queues each branch alone if the node may have refused only one. Returns True if so."""
-        if len(branches) == 1 or not isinstance(error, RendezvousError) or error.retryable:
-            return False
-        self._waiting.setdefault(branches[0].session, [])[:0] = branches
-        self._waiting_count += len(branches)
-        self._alone.update(branches)
-        return True
+    def _end_call(
+        self, lane: _Lane[BranchT], branches: list[BranchT], error: BaseException | None
+    ) -> bool:
+        """Calls `_Lane.end_call`, and forgets a lane without work."""
+        is_over = lane.end_call(branches, error)
+        if not (lane.calls or lane.count):
+            self._lanes.pop(lane.retries, None)
+            background.backlogs.pop(lane, None)
+        return is_over
 
 
 class ThreadBatches(Batches[BranchT]):
     """Makes the calls in a few threads. A request occupies one of them however much it writes.
 
     Args:
-        call: Sends branches of one request within a timeout. None: that of the client.
+        call: Sends branches of one request within a timeout. None: that of the client. After a
+            retryable error it gets the branches again, and must then use the same ids.
         end: See `Batches`.
     """
 
@@ -149,47 +239,58 @@ class ThreadBatches(Batches[BranchT]):
         self._call = call
         # Reentrant: the garbage collector may roll back a transaction while this thread has it.
         self._lock = threading.RLock()
-        self._busy: set[Session] = set()
-        self._workers = 0
 
     def _accept(self, branch: BranchT, *, is_urgent: bool) -> None:
         if is_urgent:
-            if error := _start_worker(branch.client, partial(self._send, [branch], None)):
-                self._end([branch], error)
+            batch = [branch]
+            if error := _start_worker(branch.client, lambda: self._end(batch, self._send(batch))):
+                self._end(batch, error)
             return
         with self._lock:
-            self._new.append(branch)
-            if branch.session in self._busy or self._workers >= THREADS_MAX:
+            lane = self._enqueue(branch)
+            if branch.session in lane.busy:
                 return
-            self._workers += 1
-        if error := _start_worker(branch.client, self._serve):
+        self._resume(lane)
+
+    def _resume(self, lane: _Lane[BranchT]) -> None:
+        with self._lock:
+            client = background.backlogs.get(lane)
+            if not (client and lane.count and lane.may_call) or lane.workers >= THREADS_MAX:
+                return
+            lane.workers += 1
+        if error := _start_worker(client, partial(self._serve, lane)):
             with self._lock:
-                self._workers -= 1
-                self._sort()
-                while not self._workers and (stranded := self._take()):
+                lane.workers -= 1
+                while not lane.workers and (stranded := lane.take()):
+                    self._end_call(lane, stranded, None)
                     self._end(stranded, error)
 
-    def _serve(self) -> None:
+    def _serve(self, lane: _Lane[BranchT]) -> None:
         while True:
             with self._lock:
-                self._sort()
-                if not (branches := self._take(self._busy)):
-                    self._workers -= 1
+                is_probe = lane.failed_at > lane.silent_since
+                if not (lane.may_call and (branches := lane.take())):
+                    lane.workers -= 1
                     return
-                self._busy.add(branches[0].session)
-            self._send(branches, REGISTRATION_S)
-            self._busy.remove(branches[0].session)
+                lane.busy.add(branches[0].session)
+            error = self._send(branches, CALL_S)
+            with self._lock:
+                lane.busy.discard(branches[0].session)
+                is_over = self._end_call(lane, branches, error)
+            if is_over:
+                self._end(branches, error)
+            for _ in range(THREADS_MAX if is_probe and is_over else 0):
+                self._resume(lane)
 
-    def _send(self, branches: list[BranchT], timeout_s: float | None) -> None:
+    def _send(
+        self, branches: list[BranchT], timeout_s: float | None = None
+    ) -> BaseException | None:
+        """Makes one call, and returns its error."""
         try:
             branches[0].variables.copy().run(self._call, branches, timeout_s)
         except BaseException as error:  # noqa: BLE001 - the branches get it
-            with self._lock:
-                if self._split(branches, error):
-                    return
-            self._end(branches, error)
-        else:
-            self._end(branches, None)
+            return error
+        return None
 
 
 def _start_worker(client: object, work: Callable[[], None]) -> BaseException | None:
@@ -213,7 +314,8 @@ class StreamBatches(Batches[BranchT]):
         super().__init__(end)
         self.request_ids: set[str] = set()
         """The requests of the next batch, and perhaps some whose branches have just left."""
-        self._calls = 0
+        self._new: deque[BranchT] = deque()
+        """Writers append here without a lock."""
         self._due_at = math.inf
         self._sent_at = -math.inf
         background.prepare_exit(os.getpid())
@@ -226,7 +328,7 @@ class StreamBatches(Batches[BranchT]):
             self._end([branch], Overloaded(f"not sent: {error}"))
             return
         if is_urgent:
-            background.thread.call_soon(partial(self._start, [branch], is_urgent=True))
+            background.thread.call_soon(partial(_start, [branch], self._end, is_urgent=True))
             return
         self._new.append(branch)
         self.request_ids.add(branch.session.request_id)
@@ -249,28 +351,33 @@ class StreamBatches(Batches[BranchT]):
         self.request_ids.clear()
         self._due_at = math.inf  # before the queue is read, so that a later branch sets a timer
         if self._new:
-            self._sent_at = time.monotonic()
-        self._sort()
-        while self._calls < CALLS_MAX and (branches := self._take()):
-            self._start(branches)
+            self._sent_at = clock.monotonic()
+        for _ in range(len(self._new)):
+            self._enqueue(self._new.popleft())
+        for lane in tuple(self._lanes.values()):
+            self._resume(lane)
 
-    def _start(self, branches: list[BranchT], *, is_urgent: bool = False) -> None:
-        self._calls += 1
-        try:
-            sending = _Sending(branches, self._end_call, is_urgent=is_urgent)
-        except Exception as error:  # noqa: BLE001 - the branches get it
-            self._end_call(branches, error)
-        else:
-            sending.resume()
+    def _resume(self, lane: _Lane[BranchT]) -> None:
+        end = partial(self._answered, lane)
+        while lane.calls < CALLS_MAX and lane.may_call and (branches := lane.take()):
+            _start(branches, end, is_urgent=False)
 
-    def _end_call(self, branches: list[BranchT], error: Exception | None) -> None:
-        self._calls -= 1
-        if error is None or not (self._calls or self._new or self._waiting):
-            background.failing_since.pop(branches[0].client, None)
-        if error is None or not self._split(branches, error):
+    def _answered(
+        self, lane: _Lane[BranchT], branches: list[BranchT], error: Exception | None
+    ) -> None:
+        if self._end_call(lane, branches, error):
             self._end(branches, error)
-        if self._waiting:
+        if lane.count:
             self.send_by(0.0)
+
+
+def _start(branches: list[BranchT], end: Callable[..., None], *, is_urgent: bool) -> None:
+    try:
+        sending = _Sending(branches, end, is_urgent=is_urgent)
+    except Exception as error:  # noqa: BLE001 - the branches get it
+        end(branches, error)
+    else:
+        sending.resume()
 
 
 class _Sending(Generic[BranchT]):
@@ -289,7 +396,7 @@ class _Sending(Generic[BranchT]):
         specs = [fields_of(branch.spec) for branch in branches]
         draft = draft_of(session.request_id, specs, session, self._client._ids, is_single=is_single)
         method: Method[Any, Any] = REGISTER_BRANCH if is_single else REGISTER_BRANCHES
-        timeout_s = self._client._default_timeout_s if is_urgent else REGISTRATION_S
+        timeout_s = self._client._default_timeout_s if is_urgent else CALL_S
         self._call = Call(method, draft, timeout_s, may_delay=not is_urgent)
         self._call.start(self._client._routes)
 
@@ -321,8 +428,10 @@ class _Sending(Generic[BranchT]):
         except RendezvousError as error:
             call.end_attempt(error)
             transport.excuse_refusal(error, call.sent_at)
-            call.retry(error, is_closed=transport.closed)
-            background.failing_since.setdefault(client, time.monotonic())
+            has_lane = call.may_delay
+            call.retry(error, is_closed=transport.closed, is_free=has_lane)
+            if has_lane and call.attempt.pauses >= OUTAGE_ROUNDS:
+                raise  # the lane continues with one call for all
             background.thread.call_at(call.sent_at, self.resume)
             return False
         call.end_attempt(None)

@@ -25,8 +25,8 @@ class Counter(Protocol):
         """Returns the series with this label."""
         ...
 
-    def inc(self) -> None:
-        """Adds one."""
+    def inc(self, amount: float = 1) -> None:
+        """Adds to the count."""
 
 
 class Reason(enum.StrEnum):
@@ -46,6 +46,7 @@ class Reason(enum.StrEnum):
 
 _log = logging.getLogger(__name__)
 _counts: dict[str, int] = {}
+_dropped: dict[str, int] = {}
 _lock = threading.Lock()
 os.register_at_fork(
     before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
@@ -92,6 +93,29 @@ def count_use_without_request() -> None:
         ' that, use `receiving(message)`, or on_missing = "raise" in [[receive]]'
     )
     count(Reason.NO_REQUEST, "" if Reason.NO_REQUEST.value in _counts else warning)
+
+
+def dropped_branches() -> dict[str, int]:
+    """Returns how many registrations and closes of the background were given up, by reason."""
+    return _dropped.copy()
+
+
+def count_dropped(reason: str, branches: int) -> None:
+    """Counts branches whose registration or close this process gives up."""
+    with _lock:
+        _dropped[reason] = _dropped.get(reason, 0) + branches
+        counter = _dropped_counter() if "prometheus_client" in sys.modules else None
+    if counter is not None:
+        counter.labels(reason).inc(branches)
+
+
+@cache
+def _dropped_counter() -> Counter | None:
+    return optional_counter(
+        "rendezvous_dropped_branches",
+        "Branches whose registration or close in the background was given up.",
+        "reason",
+    )
 
 
 @cache

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import threading
-import time
 from collections.abc import Callable
 from functools import cache
 
@@ -22,6 +21,7 @@ from rendezvous_raft.client.results import (
 )
 from rendezvous_raft.errors import UnknownName
 from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
+from rendezvous_raft.system import clock
 
 NAMES_MAX = 1_000
 """Names with a warning and a count. All further ones are counted as `OTHERS`."""
@@ -48,7 +48,7 @@ def unknown_names() -> dict[str, int]:
 class Mistakes:
     """Checks the answers to one client, and warns of each mistake once. Thread-safe."""
 
-    def __init__(self, *, strict_names: bool, now_s: Callable[[], float] = time.time) -> None:
+    def __init__(self, *, strict_names: bool, now_s: Callable[[], float] = clock.time) -> None:
         self._strict_names = strict_names
         self._now_s = now_s
         self._warned: set[str] = set()

@@ -20,7 +20,6 @@ import os
 import re
 import sys
 import threading
-import time
 import weakref
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -37,6 +36,7 @@ from rendezvous_raft.client._connections import (
     STREAM_S_MAX,
     Connections,
     Metadata,
+    RealTimeout,
     not_sent,
 )
 from rendezvous_raft.client._errors import (
@@ -56,6 +56,7 @@ from rendezvous_raft.errors import (
     Unauthenticated,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.system import clock
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
@@ -195,14 +196,14 @@ class Transport:
     ) -> Generator[tuple[grpc.UnaryUnaryMultiCallable[Message, AnswerT], float]]:
         """Yields the stub and the timeout of a unary call, and translates its errors."""
         method, endpoint = call.method, attempt.endpoint
-        timeout_s = call.prepare(attempt, time.monotonic())
+        timeout_s = call.prepare(attempt, clock.monotonic())
         is_long = call.blocking_s is not None
         try:
             with (
                 self._explaining_close(),
                 self._here().connection(endpoint, is_long=is_long) as connection,
             ):
-                yield connection.stub(method), timeout_s
+                yield connection.stub(method), RealTimeout(timeout_s)
         except grpc.RpcError as error:
             failed = cast("FailedCall", error)  # the error is the call, but its type hides that
             raise error_from_call(failed, method.kind, endpoint, timeout_s) from error
@@ -245,7 +246,7 @@ class Transport:
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message
     ) -> Generator[StreamCall[AnswerT]]:
         """Opens a stream, and translates its errors. Ends an endless one for new TLS files."""
-        started_at, is_endless = time.monotonic(), method.name != "SaveSnapshot"
+        started_at, is_endless = clock.monotonic(), method.name != "SaveSnapshot"
         connections = self._here()
         with connections.connection(endpoint, is_long=True) as connection:
             with self._explaining_close():
@@ -347,7 +348,7 @@ class AsyncTransport(Transport):
 
     async def pause(self, seconds: float) -> None:
         """Waits before the next attempt of a call."""
-        await asyncio.sleep(seconds)
+        await clock.sleep_async(seconds)
 
     async def finish(self, client: object) -> None:
         """Waits until the calls of a client that continue in the background have ended."""

@@ -28,7 +28,7 @@ def late_client(node, open_client, monkeypatch):
             retry(*arguments, **options)
             clock.now = late
 
-        monkeypatch.setattr(_calls, "time", clock)
+        monkeypatch.setattr(_calls, "clock", clock)
         monkeypatch.setattr(_calls.Call, "retry", oversleep)
         return open_client(node, timeout=TIMEOUT_S, retry=RetryPolicy(attempt_s_max=TIMEOUT_S))
 

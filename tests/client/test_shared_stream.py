@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from fake_node import Hang, Refuse
+from fake_node import Hang
 from twins import call, close
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -323,23 +323,3 @@ async def test_finish_includes_the_close_of_a_rejected_write(
     await asyncio.to_thread(background.finish, client, 50)
     registered, closed = node.received
     assert registered.branch.branch_id == closed.closes[0].branch_id == branch_id
-
-
-async def test_the_exit_counts_an_outage_from_its_start(node, client, monkeypatch):
-    timeouts = []
-    node.script["RegisterBranch"].extend([Draining("bye"), Refuse])
-    write(client)
-    while len(node.received) < 2:
-        node.call_arrived.clear()
-        await node.call_arrived.wait()
-    with monkeypatch.context() as patch:
-        patch.setattr(background, "FINISH_S_MAX", 3_600)
-        patch.setattr(background, "finish", lambda *call: timeouts.append(call))
-        background.finish_for_exit()
-        background.failing_since[client] -= 3_600
-        background.finish_for_exit()
-    early_s, late_s = (seconds for owner, seconds in timeouts if owner is client)
-    assert late_s <= background.EXIT_S_MIN < early_s
-    node.refuse.set()
-    await asyncio.to_thread(background.finish, client, 50)
-    assert client not in background.failing_since

@@ -50,6 +50,7 @@ def test_an_exit_handler_may_write(earlier, rendezvous_server):
 
 @pytest.mark.parametrize("library", ["threads", "gevent"])
 def test_the_exit_counts_what_an_outage_has_kept(library):
-    impatient = "from rendezvous_raft.client import background; background.FINISH_S_MAX = 0\n"
-    errors = errors_of(PATCHES[library] + WRITE + impatient + "write()", "127.0.0.1:1")
+    # If the exit waited for the end of the outage, the test would time out.
+    patient = "from rendezvous_raft.client import background; background.FINISH_S_MAX = 3600\n"
+    errors = errors_of(PATCHES[library] + WRITE + patient + "write()", "127.0.0.1:1")
     assert "40 branches are not registered" in errors
