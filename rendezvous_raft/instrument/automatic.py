@@ -29,7 +29,7 @@ from threading import Lock
 from typing import TYPE_CHECKING, Any, get_type_hints
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import queues
+from rendezvous_raft.instrument import queues, versions
 from rendezvous_raft.instrument.imports import after_import, watch_package
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES
@@ -74,6 +74,14 @@ INSTRUMENTORS = {
 }
 """The instrumentor for each table, and the modules that it is for. It loads after the first import
 of one of them. Those of other packages load at once."""
+_DRIVERS = {
+    "dynamodb": "botocore",
+    "mongodb": "pymongo",
+    "redis": "redis",
+    "s3": "boto3",
+    "sqlalchemy": "sqlalchemy",
+}
+"""The tables whose instrumentors import a library, each with its name on PyPI."""
 _OTHER_DRIVERS = {
     "postgres": ("aiopg", "pg8000"),
     "mysql": ("aiomysql", "asyncmy", "mariadb", "mysql.connector"),
@@ -89,21 +97,46 @@ SWITCHES = ("register_all", "standalone", "strict_names")
 _log = logging.getLogger(__name__)
 
 
+class _Unloadable(Exception):
+    """The instrumentor of a table does not work with the installed version of its library."""
+
+
 def load_rules(file: Path) -> list[tuple[type[Patcher], list[Any]]]:
     """Returns the instrumentors that a file names, each with its rules.
+
+    Leaves out those that cannot load with the installed libraries. `check_adapters` reports them.
 
     Raises:
         InvalidArgument: The file cannot be read or has a mistake, or a library is not installed.
             The message names it.
     """
-    switches, tables = _read(file)
-    variable = inputs.PREFIX + "STANDALONE"
-    environ = {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
-    return [_load_table(file, name, entries, environ) for name, entries in tables.items()]
+    return [table for table in _load_tables(file).values() if table is not None]
+
+
+def check_adapters(rules_file: Path) -> list[versions.AdapterCheck]:
+    """Loads the adapter of each installed library that the rules instrument.
+
+    Imports these libraries, but replaces none of their functions, and needs no cluster.
+
+    Raises:
+        InvalidArgument: See `load_rules`.
+    """
+    checks: list[versions.AdapterCheck] = []
+    for name, table in _load_tables(rules_file).items():
+        library = _DRIVERS.get(name, "")
+        if table is None:
+            checks += versions.check_adapter(library, partial(resolve_name, INSTRUMENTORS[name][0]))
+        elif name in INSTRUMENTORS:
+            checks += table[0]._check_adapters(table[1], library)  # noqa: SLF001 - not for users
+    # A library can have several adapters. One with a problem sorts last, and so remains.
+    checks.sort(key=lambda check: (check.library, check.problem))
+    return list({check.library: check for check in checks}.values())
 
 
 def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
     """Instruments the libraries that the file of rules names, each after its import.
+
+    If an adapter cannot load, a warning says so, and its library stays as it is.
 
     Raises:
         InvalidArgument: The file of rules cannot be read. Other mistakes in it, and in the settings
@@ -132,11 +165,35 @@ def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:
     is_called = Lock()
 
     def instrument() -> None:
-        if is_called.acquire(blocking=False):
+        if not is_called.acquire(blocking=False):
+            return
+        try:
             kind, rules = _load_table(file, name, entries, os.environ)
-            kind(rules).instrument()
+        except _Unloadable as error:
+            versions.warn_once(_DRIVERS[name], error.args[0])
+            return
+        patcher = kind(rules)
+        try:
+            patcher.instrument()
+        except Exception as error:  # noqa: BLE001 - it would fail an import of the application
+            patcher.uninstrument()
+            versions.warn_once(_DRIVERS.get(name, name), error)
 
     return instrument
+
+
+def _load_tables(file: Path) -> dict[str, tuple[type[Patcher], list[Any]] | None]:
+    """Returns the instrumentor and the rules of each table. None: it cannot load."""
+    switches, tables = _read(file)
+    variable = inputs.PREFIX + "STANDALONE"
+    environ = {variable: os.environ.get(variable) or str(switches.get("standalone", False))}
+    loaded: dict[str, tuple[type[Patcher], list[Any]] | None] = {}
+    for name, entries in tables.items():
+        try:
+            loaded[name] = _load_table(file, name, entries, environ)
+        except _Unloadable:
+            loaded[name] = None
+    return loaded
 
 
 def _read(file: Path) -> tuple[dict[str, bool], dict[str, Any]]:
@@ -165,8 +222,14 @@ def _load_table(
     if not isinstance(entries, list) or not all(isinstance(one, dict) for one in entries):
         raise InvalidArgument.for_field(place, f"must be written as [[{name}]]")
     try:
+        if name in _DRIVERS:
+            versions.check_version(_DRIVERS[name])
         kind: type[Patcher] = resolve_name(places[name])
-    except ModuleNotFoundError as error:
+    except Exception as error:
+        if name in _DRIVERS and versions.installed_version(_DRIVERS[name]):
+            raise _Unloadable(error) from error
+        if not isinstance(error, ModuleNotFoundError):
+            raise
         raise InvalidArgument.for_field(
             place, f"needs the module {error.name}, which is not installed"
         ) from error

@@ -102,10 +102,10 @@ class Instrumentor(Patcher):
         """Lets reads wait."""
         self._unmatched = Unmatched(self.rules, "patterns")
 
-    def _patch(self, original: Hook, hook: Hook) -> Hook:
+    def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
         if self.reader.observes:
             hook = (Always if isinstance(hook, Always) else partial)(_without_refusals, hook)
-        return super()._patch(original, hook)
+        return super()._patch(original, hook, patches)
 
     @classmethod
     def check_rule(cls, rule: Rule, *, standalone: bool) -> None:

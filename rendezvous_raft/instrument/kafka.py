@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache, update_wrapper, wraps
+from functools import cache
 from types import MethodType
 from typing import Any
 
@@ -24,6 +24,8 @@ from rendezvous_raft.context import (
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.imports import after_import
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
+from rendezvous_raft.instrument.signatures import FunctionProxy
+from rendezvous_raft.instrument.versions import OLDEST, check_version, warn_once
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 
 EXTENSION = "confluent_kafka.cimpl"
@@ -41,19 +43,24 @@ def make_patchable() -> None:
 
 
 def _derive_classes() -> None:
-    for name, methods in {
-        "Producer": ["produce"],
-        "Consumer": ["poll", "consume", "close"],
-    }.items():
-        base = getattr(sys.modules[EXTENSION], name)
-        members = {one: getattr(base, one) for one in (*methods, "__doc__", "__module__")}
-        derived = type(name, (base,), members)
+    patched = {"Producer": ["produce"], "Consumer": ["poll", "consume", "close"]}
+    derived = {}
+    try:
+        check_version("confluent-kafka")
+        for name, methods in patched.items():
+            base = getattr(sys.modules[EXTENSION], name)
+            members = {one: getattr(base, one) for one in (*methods, "__doc__", "__module__")}
+            derived[name] = type(name, (base,), members)
+    except (AttributeError, RuntimeError, TypeError) as error:
+        warn_once("confluent-kafka", error)
+        return
+    for name, kind in derived.items():
         for module in (sys.modules[EXTENSION], sys.modules["confluent_kafka"]):
-            if getattr(module, name, None) is base:
-                setattr(module, name, derived)
+            if getattr(module, name, None) is kind.__base__:
+                setattr(module, name, kind)
 
 
-class Fetch:
+class Fetch(FunctionProxy):
     """A method that passes the request in which it ends on to the task that has looked it up.
 
     Before Python 3.12, `asyncio.wait_for` runs a coroutine in another task. The look-up is the only
@@ -61,25 +68,20 @@ class Fetch:
     """
 
     def __init__(self, function: Hook) -> None:
-        update_wrapper(self, function)
+        super().__init__(function, function)
         self._function = function
-
-    def __call__(self, *arguments: Any, **options: Any) -> Any:
-        """Calls the unbound function."""
-        return self._function(*arguments, **options)
 
     def __get__(self, consumer: object, owner: type | None = None) -> Hook:
         if consumer is None:
             return self._function
         switch = prepare_switch()
 
-        @wraps(self._function)
         async def fetch(*arguments: Any, **options: Any) -> Any:
             fetched = await self._function(*arguments, **options)
             switch(current_session())
             return fetched
 
-        return MethodType(fetch, consumer)
+        return MethodType(FunctionProxy(fetch, self._function), consumer)
 
 
 class _Batch(list[Any]):
@@ -195,9 +197,11 @@ async def _get_many(arrivals: Arrivals, original: Hook, *arguments: Any, **optio
 
 
 SENDERS = {
-    "confluent-kafka": Library("2.3", {f"{EXTENSION}:Producer.produce": _produce}),
+    "confluent-kafka": Library(
+        OLDEST["confluent-kafka"], {f"{EXTENSION}:Producer.produce": _produce}
+    ),
     "aiokafka": Library(
-        "0.11",
+        OLDEST["aiokafka"],
         {
             "aiokafka:AIOKafkaProducer.send": _send,
             "aiokafka.producer.message_accumulator:BatchBuilder.append": _append,
@@ -206,7 +210,7 @@ SENDERS = {
 }
 RECEIVERS = {
     "confluent-kafka": Library(
-        "2.3",
+        OLDEST["confluent-kafka"],
         {
             f"{EXTENSION}:Consumer.poll": Always(_poll),
             f"{EXTENSION}:Consumer.consume": Always(_consume),
@@ -214,7 +218,7 @@ RECEIVERS = {
         },
     ),
     "aiokafka": Library(
-        "0.11",
+        OLDEST["aiokafka"],
         {
             "aiokafka:AIOKafkaConsumer.getone": Always(_get_one),
             "aiokafka:AIOKafkaConsumer.getmany": Always(_get_many),

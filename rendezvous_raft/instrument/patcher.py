@@ -6,8 +6,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import (
@@ -15,31 +13,42 @@ from contextlib import (
     ExitStack,
 )
 from dataclasses import dataclass, field, replace
-from functools import cache, partial, wraps
-from importlib.metadata import PackageNotFoundError, version
+from functools import partial, wraps
+from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any, ClassVar, Self, TypeAlias
 
 from rendezvous_raft.client.evidence import count_use_without_request
 from rendezvous_raft.context import claim_missing_context, current_session
+from rendezvous_raft.instrument import signatures, versions
 from rendezvous_raft.instrument.imports import after_each_import, forget
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.blocks import suppressed
 
+_UNSUPPORTED = "Install a version of this library that Rendezvous supports"
 _REPLACED = (
     "{} stands in the place of the library's class. Turn off this integration of the other package"
 )
 
-_log = logging.getLogger(__name__)
-
 
 Hook: TypeAlias = Callable[..., Any]
 """Runs instead of a function: `hook(original, *arguments, **options)`. For a method, the first of
-the arguments is its instance."""
+the arguments is its instance. Required arguments come by position, even if the caller has named
+them. All others come as the caller has passed them."""
 
 
 class Always(partial[Any]):
     """A hook that also runs outside of a request."""
+
+
+@dataclass(slots=True)
+class _Adapter:
+    """The patches of one library, which are removed together."""
+
+    patches: list[tuple[Any, str, Hook, Hook]] = field(default_factory=list)
+    """The class or module, the name of the function, its replacement, and the function."""
+    subscriptions: ExitStack = field(default_factory=ExitStack)
+    has_failed: bool = False
 
 
 class Patcher(ABC):
@@ -60,8 +69,8 @@ class Patcher(ABC):
 
     def __init__(self, rules: Iterable[Any]) -> None:
         self.rules: tuple[Any, ...] = tuple(rules)
-        self._patches: list[tuple[Any, str, Hook, Hook]] = []
-        """The class or module, the name of the function, its replacement, and the function."""
+        self._patches: dict[str, _Adapter] = {}
+        """By the name of their library. Those of `hooks` have an empty name."""
 
     @abstractmethod
     def hooks(self) -> Iterable[tuple[Any, str, Hook]]:
@@ -74,8 +83,10 @@ class Patcher(ABC):
             RuntimeError: The installed version of the library lacks a function, or another library
                 has made it unreachable. Nothing was replaced.
         """
-        if not self._patches:
-            self._replace(list(self.hooks()))
+        if "" not in self._patches:
+            adapter = _Adapter()
+            self._replace(adapter, list(self.hooks()))
+            self._patches[""] = adapter
         return self
 
     def uninstrument(self) -> None:
@@ -83,57 +94,96 @@ class Patcher(ABC):
 
         If another library has replaced them as well, its replacements stay.
         """
-        for owner, name, patch, original in self._patches:
-            if vars(owner)[name] is patch:
+        while self._patches:
+            self._restore(self._patches.popitem()[1])
+
+    @classmethod
+    def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:  # noqa: ARG003 - for subclasses
+        """Checks the hooks against the installed libraries. `library` is the one of `hooks`."""
+        # The constructor may need a cluster. The `hooks` of this package need no attributes.
+        return versions.check_adapter(library, lambda: check_hooks(object.__new__(cls).hooks()))
+
+    def _load(self, library: str, add: Callable[[_Adapter], object]) -> None:
+        """Adds patches to the adapter of a library. After a failure, the library has none at all.
+
+        The modules of a library load one by one, and hooks rely on each other: one may begin a
+        request that only a hook in another module ends.
+        """
+        adapter = self._patches.setdefault(library, _Adapter())
+        if adapter.has_failed:
+            return
+        try:
+            add(adapter)
+        except Exception as error:  # noqa: BLE001 - it would fail an import of the application
+            adapter.has_failed = True
+            versions.warn_once(library, error)
+        if adapter.has_failed:  # here, or in an import that `add` has caused
+            self._restore(adapter)
+
+    def _replace(self, adapter: _Adapter, hooks: Sequence[tuple[Any, str, Hook]]) -> None:
+        check_hooks(hooks)
+        try:
+            for owner, name, hook in hooks:
+                original = vars(owner)[name]
+                # A wrapper of wrapt, as OpenTelemetry has them, finds its instance only when bound.
+                is_proxy = isinstance(owner, type) and hasattr(original, "_self_wrapper")
+                function = getattr(owner, name) if is_proxy else original
+                patch = self._patch(function, hook, adapter.patches)
+                setattr(owner, name, patch)
+                adapter.patches.append((owner, name, patch, original))
+        except BaseException:
+            self._restore(adapter)
+            raise
+
+    def _restore(self, adapter: _Adapter) -> None:
+        adapter.subscriptions.close()
+        while adapter.patches:
+            owner, name, patch, original = adapter.patches.pop()
+            if vars(owner).get(name) is patch:
                 while original in self._buried:
-                    original = self._buried.pop(original)  # noqa: PLW2901
+                    original = self._buried.pop(original)
                 setattr(owner, name, original)
             else:
                 self._buried[patch] = original
-        self._patches.clear()
 
-    def _replace(self, hooks: Sequence[tuple[Any, str, Hook]]) -> None:
-        for owner, name, _ in hooks:
-            if obstacle := _obstacle(owner, name):
-                raise RuntimeError(f"nothing was instrumented: {obstacle}")
-        for owner, name, hook in hooks:
-            original = vars(owner)[name]
-            # A wrapper of wrapt, as OpenTelemetry has them, finds its instance only when bound.
-            is_proxy = isinstance(owner, type) and hasattr(original, "_self_wrapper")
-            patch = self._patch(getattr(owner, name) if is_proxy else original, hook)
-            setattr(owner, name, patch)
-            self._patches.append((owner, name, patch, original))
-
-    def _patch(self, original: Hook, hook: Hook) -> Hook:
-        patches = self._patches
-        may_skip = self.is_suppressible
+    def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
+        """Returns the replacement of a function. It skips the hook once `patches` is empty."""
+        may_skip, is_suppressed = self.is_suppressible, suppressed.get
         runs_always = isinstance(hook, Always)
         is_of_datastore = self._counts_missing_contexts
+        names = signatures.required_names(original)
+        required = len(names)
+        is_decorated = hasattr(original, "__wrapped__")  # A decorator may supply arguments.
+        if isinstance(hook, Always):  # Python 3.11 calls a subclass of `partial` more slowly.
+            hook = partial(hook.func, *hook.args, **hook.keywords)
 
-        @wraps(original)
         def call(*arguments: Any, **options: Any) -> Any:
-            # Most calls end here, so this check must come first.
-            is_idle = current_session() is None or (may_skip and is_suppressed())
-            if is_idle and is_of_datastore and not is_suppressed() and claim_missing_context():
-                count_use_without_request()
-            if (is_idle and not runs_always) or not patches:
+            if current_session() is None:
+                if is_of_datastore and not is_suppressed() and claim_missing_context():
+                    count_use_without_request()
+                is_hooked = runs_always
+            else:
+                is_hooked = runs_always or not (may_skip and is_suppressed())
+            if not (is_hooked and patches):
                 return original(*arguments, **options)
+            if len(arguments) < required:
+                arguments = signatures.by_position(names, arguments, options)
+                if len(arguments) < required and not is_decorated:
+                    return original(*arguments, **options)  # raises the library's `TypeError`
             return hook(original, *arguments, **options)
 
-        @wraps(original)
         async def call_async(*arguments: Any, **options: Any) -> Any:
             return await call(*arguments, **options)
 
-        @wraps(original)
-        async def call_asgi(app: object, scope: object, receive: object, send: object) -> Any:
-            return await call(app, scope, receive, send)
+        async def call_asgi(self: object, scope: object, receive: object, send: object) -> Any:
+            return await call(self, scope, receive, send)
 
-        # Servers find out how to call an application. They look whether it is a coroutine function,
-        # and uvicorn calls it without arguments: if that succeeds, it takes it for a factory.
         if not inspect.iscoroutinefunction(original):
-            return call
-        is_asgi = tuple(inspect.signature(original).parameters)[1:] == ("scope", "receive", "send")
-        return call_asgi if is_asgi else call_async
+            return signatures.looking_like(original, call)
+        # uvicorn calls an application without arguments, and takes it for a factory if that works.
+        chosen: Hook = call_asgi if names[1:] == ("scope", "receive", "send") else call_async
+        # A coroutine gets its name from its function.
+        return signatures.looking_like(original, wraps(original)(chosen))
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +219,6 @@ class LibraryPatcher(Patcher):
         super().__init__(rules)
         self._additions: list[Callable[[], None]] = []
         """The callbacks for `after_each_import`."""
-        self._subscriptions = ExitStack()
 
     @abstractmethod
     def libraries(self) -> Mapping[str, Library]:
@@ -187,7 +236,9 @@ class LibraryPatcher(Patcher):
             for name, library in self.libraries().items():
                 places = *library.hooks, *library.subscriptions
                 for module in dict.fromkeys(place.partition(":")[0] for place in places):
-                    addition = partial(self._add, name, library, module)
+                    # The kinds of threads belong to separate libraries.
+                    whole = module.partition(".")[0] if name == "threads" else name
+                    addition = partial(self._load, whole, partial(self._add, name, library, module))
                     self._additions.append(addition)
                     after_each_import(module, addition)
         return self
@@ -197,39 +248,56 @@ class LibraryPatcher(Patcher):
         for addition in self._additions:
             forget(addition)
         self._additions.clear()
-        self._subscriptions.close()
         super().uninstrument()
 
-    def _add(self, name: str, library: Library, module: str) -> None:
+    @classmethod
+    def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:  # noqa: ARG003 - it has several
+        return [
+            check
+            for name, one in cls(rules).libraries().items()
+            for check in versions.check_adapter(name, partial(_check_library, one))
+        ]
+
+    def _add(self, name: str, library: Library, module: str, adapter: _Adapter) -> None:
+        versions.check_version(name, library.version_min)
         places = [place for place in library.hooks if place.partition(":")[0] == module]
-        try:
-            _check_version(name, library.version_min)
-            hooks = [_resolve(place, library.hooks[place]) for place in places]
-            # A class that another module defines stays the same when this one is loaded anew.
-            known = [one[:2] for one in self._patches if inspect.isclass(one[0])]
-            self._replace([one for one in hooks if one[:2] not in known])
-            if module in library.subscriptions:
-                self._subscriptions.enter_context(library.subscriptions[module]())
-        except (AttributeError, ImportError, RuntimeError) as error:
-            _warn_once(name, str(error))
+        hooks = [_resolve(place, library.hooks[place]) for place in places]
+        # A class that another module defines stays the same when this one is loaded anew.
+        known = [one[:2] for one in adapter.patches if inspect.isclass(one[0])]
+        self._replace(adapter, [one for one in hooks if one[:2] not in known])
+        if module in library.subscriptions:
+            adapter.subscriptions.enter_context(library.subscriptions[module]())
 
 
-@cache
-def _warn_once(library: str, cause: str) -> None:
-    """Several modules of a library, and several instrumentors, can meet the same obstacle."""
-    _log.warning("Rendezvous does not instrument %s: %s", library, cause)
+def check_hooks(hooks: Iterable[tuple[Any, str, Hook]]) -> None:
+    """Raises `RuntimeError` if one of the functions cannot be replaced with its hook."""
+    for owner, name, hook in hooks:
+        if obstacle := _obstacle(owner, name, hook):
+            raise RuntimeError(f"nothing was instrumented: {obstacle}")
 
 
-def _obstacle(owner: Any, name: str) -> str:
+def _check_library(library: Library) -> None:
+    places = (place for place in library.hooks if _can_import(place.partition(":")[0]))
+    check_hooks(_resolve(place, library.hooks[place]) for place in places)
+
+
+def _can_import(module: str) -> bool:
+    try:
+        import_module(module)
+    except Exception:  # noqa: BLE001 - it is optional, or needs the settings of the application
+        return False
+    return True
+
+
+def _obstacle(owner: Any, name: str, hook: Hook) -> str:
     """Returns why a function of a class or module cannot be replaced. Empty: it can."""
     if not (inspect.isclass(owner) or inspect.ismodule(owner)) and callable(owner):
         kind = owner if inspect.isroutine(owner) else type(owner)
         return _REPLACED.format(f"{kind.__module__}.{kind.__qualname__}")
     if name not in vars(owner):
-        return (
-            f"{owner.__name__} has no {name}(). Install a version of this library that Rendezvous"
-            " supports"
-        )
+        return f"{owner.__name__} has no {name}(). {_UNSUPPORTED}"
+    if not signatures.accepts_calls(hook, vars(owner)[name]):
+        return f"{owner.__name__}.{name}() has unknown parameters. {_UNSUPPORTED}"
     return ""
 
 
@@ -249,16 +317,3 @@ def _resolve(place: str, hook: Hook) -> tuple[Any, str, Hook]:
 
 def _package_of(kind: type) -> str:
     return kind.__module__.partition(".")[0]
-
-
-def _check_version(name: str, version_min: str) -> None:
-    try:
-        installed = version(name)
-    except PackageNotFoundError:  # for example, it is part of the application
-        return
-    if _numbers(installed) < _numbers(version_min):
-        raise RuntimeError(f"version {installed} is too old. Install {version_min} or later")
-
-
-def _numbers(text: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", text)[:2]]

@@ -39,6 +39,7 @@ from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import holds, kafka, tasks, threads
 from rendezvous_raft.instrument.cluster import is_standalone
 from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.versions import OLDEST
 from rendezvous_raft.propagation import (
     baggage,
     context_fields,
@@ -241,7 +242,7 @@ async def _publish(
     return await original(exchange, message, *arguments, **options)
 
 
-def _send(_: Pattern, original: Hook, connection: Any, *arguments: Any, **options: Any) -> Any:
+def _send(_: Pattern, original: Hook, connection: Any, /, *arguments: Any, **options: Any) -> Any:
     with use_context(context_to_send()):
         options |= context_fields()
     return original(connection, *arguments, **options)
@@ -284,16 +285,16 @@ def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[st
 
 
 CLIENTS: dict[str, Library] = {
-    "requests": Library("2.31", {"requests.adapters:HTTPAdapter.send": _call}),
+    "requests": Library(OLDEST["requests"], {"requests.adapters:HTTPAdapter.send": _call}),
     "httpx": Library(
-        "0.27",
+        OLDEST["httpx"],
         {
             "httpx:HTTPTransport.handle_request": _call,
             "httpx:AsyncHTTPTransport.handle_async_request": _call_async,
         },
     ),
     "grpcio": Library(
-        "1.72",
+        OLDEST["grpcio"],
         {
             "grpc:insecure_channel": Always(_connect),
             "grpc:secure_channel": Always(_connect),
@@ -301,10 +302,10 @@ CLIENTS: dict[str, Library] = {
             "grpc.aio:secure_channel": Always(_connect_async),
         },
     ),
-    "boto3": Library("1.35", {"botocore.client:BaseClient._make_api_call": _call_aws}),
-    "aio-pika": Library("9.5", {"aio_pika:Exchange.publish": _publish}),
+    "boto3": Library(OLDEST["boto3"], {"botocore.client:BaseClient._make_api_call": _call_aws}),
+    "aio-pika": Library(OLDEST["aio-pika"], {"aio_pika:Exchange.publish": _publish}),
     "stomp.py": Library(
-        "8.2",
+        OLDEST["stomp.py"],
         {
             "stomp.protocol:Protocol10.send": _send,
             "stomp.protocol:Protocol11.send": _send,  # also for version 1.2

@@ -39,6 +39,7 @@ from rendezvous_raft.instrument import holds, kafka, tasks
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.cluster import is_standalone
 from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.instrument.versions import OLDEST
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
 
@@ -162,8 +163,8 @@ class ReceiverInstrumentor(LibraryPatcher):
             kafka.make_patchable()
         return {name: RECEIVERS[name].bind(policy) for name, policy in policies.items()}
 
-    def _patch(self, original: Hook, hook: Hook) -> Hook:
-        patch = super()._patch(original, hook)
+    def _patch(self, original: Hook, hook: Hook, patches: Sequence[object]) -> Hook:
+        patch = super()._patch(original, hook, patches)
         return kafka.Fetch(patch) if patch.__qualname__ in kafka.FETCHES else patch
 
 
@@ -250,34 +251,36 @@ def _ask_for_context(
 
 
 RECEIVERS: dict[str, Library] = {
-    "flask": Library("2.2", {"flask:Flask.__call__": Always(_serve_wsgi)}),
+    "flask": Library(OLDEST["flask"], {"flask:Flask.__call__": Always(_serve_wsgi)}),
     "django": Library(
-        "4.2",
+        OLDEST["django"],
         {
             "django.core.handlers.wsgi:WSGIHandler.__call__": Always(_serve_wsgi),
             "django.core.handlers.asgi:ASGIHandler.__call__": Always(_serve_asgi),
         },
     ),
     "starlette": Library(
-        "0.27", {"starlette.applications:Starlette.__call__": Always(_serve_asgi)}
+        OLDEST["starlette"], {"starlette.applications:Starlette.__call__": Always(_serve_asgi)}
     ),
     "grpcio": Library(
-        "1.72",
+        OLDEST["grpcio"],
         {
             "grpc:server": Always(_create_server),
             "grpc.aio:server": Always(_create_aio_server),
         },
     ),
     "aio-pika": Library(
-        "9.5",
+        OLDEST["aio-pika"],
         {
             "aio_pika:Queue.consume": Always(_consume),
             "aio_pika:IncomingMessage.process": Always(_process),
         },
     ),
-    "stomp.py": Library("8.2", {"stomp.transport:BaseTransport.notify": Always(_notify)}),
+    "stomp.py": Library(
+        OLDEST["stomp.py"], {"stomp.transport:BaseTransport.notify": Always(_notify)}
+    ),
     "boto3": Library(
-        "1.35", {"botocore.client:BaseClient._make_api_call": Always(_ask_for_context)}
+        OLDEST["boto3"], {"botocore.client:BaseClient._make_api_call": Always(_ask_for_context)}
     ),
     **tasks.RECEIVERS,
     **kafka.RECEIVERS,

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import atexit
 import logging
-import time
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakSet
+
+from rendezvous_raft.system import clock
 
 PATIENCE_S = 60.0
 """How long after the first call a pattern may stay without a match."""
@@ -50,11 +51,11 @@ class Unmatched:
         if not self._idle or not names:
             return
         self._calls += 1
-        self._due_s = self._due_s or time.monotonic() + PATIENCE_S
+        self._due_s = self._due_s or clock.monotonic() + PATIENCE_S
         for service, pattern in self._idle.copy():
             if any(fnmatchcase(name, pattern) for name in names):
                 self._idle.pop((service, pattern), None)
-        if time.monotonic() >= self._due_s:
+        if clock.monotonic() >= self._due_s:
             self.report()
 
     def report(self) -> None:

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextvars import Context, copy_context
 from functools import partial
 from io import BytesIO
 from typing import TYPE_CHECKING, cast
 from wsgiref.util import FileWrapper
 
-from rendezvous_raft.context import CONTEXT_HEADER, DropHook, Session, use_session
+from rendezvous_raft.context import (
+    CONTEXT_HEADER,
+    DropHook,
+    ResultT,
+    Session,
+    _current,
+    use_session,
+)
 from rendezvous_raft.propagation.calls import (
     IN_REQUEST,
     Admission,
@@ -88,13 +94,12 @@ class ContextMiddleware:
 
         if call.session is not None:
             environ[IN_REQUEST] = True
-        with use_session(call.session):
-            context = copy_context()
+        request = _Request(call.session)
         file_wrapper, files = environ.get("wsgi.file_wrapper"), list[object]()
         if callable(file_wrapper) and not isinstance(file_wrapper, type):
             environ["wsgi.file_wrapper"] = partial(_wrap_file, file_wrapper, files)
         try:
-            body = context.run(self._app, environ, start_with_context)
+            body = request.run(self._app, environ, start_with_context)
         except BaseException:
             _end(call.session)
             raise
@@ -109,7 +114,7 @@ class ContextMiddleware:
         ):
             _end(call.session)
             return body
-        return (_SizedBody if hasattr(body, "__len__") else _Body)(body, context, call)
+        return (_SizedBody if hasattr(body, "__len__") else _Body)(body, request, call)
 
 
 def _write_later(hold: Hold, write: Callable[[bytes], object], part: bytes) -> object:
@@ -143,15 +148,40 @@ def _is_computed(file: Any) -> bool:
     return False
 
 
+class _Request:
+    """Runs the steps of a request: the call, each part of the body, and `close`.
+
+    The steps run in the server's own context, and only our variable changes around them. A copy of
+    the context would lose what the application keeps there, such as Django's cache connections.
+
+    A generator may yield within a block of its own, such as `use_context`. That block continues in
+    the next step, and does not apply to the server in between.
+    """
+
+    __slots__ = ("_block",)
+
+    def __init__(self, session: Session | None) -> None:
+        with use_session(session):
+            self._block = _current.get()
+
+    def run(self, step: Callable[..., ResultT], *arguments: object) -> ResultT:
+        token = _current.set(self._block)
+        try:
+            return step(*arguments)
+        finally:
+            self._block = _current.get()
+            _current.reset(token)
+
+
 class _Body:
-    """A response whose parts are produced in the context of the application.
+    """A response whose parts are produced within its request.
 
     The server asks for them after the application has returned, perhaps from another thread.
     """
 
-    def __init__(self, parts: Iterable[bytes], context: Context, call: IncomingCall) -> None:
+    def __init__(self, parts: Iterable[bytes], request: _Request, call: IncomingCall) -> None:
         self._parts = parts
-        self._context = context
+        self._request = request
         self._session, self._hold = call.session, call.hold
         self._steps: Iterator[bytes] | None = None
 
@@ -160,9 +190,9 @@ class _Body:
 
     def __next__(self) -> bytes:
         if self._steps is None:  # not earlier: if this fails, the server must still call `close`
-            self._steps = self._context.run(iter, self._parts)
+            self._steps = self._request.run(iter, self._parts)
         try:
-            return self._context.run(next, self._steps)
+            return self._request.run(next, self._steps)
         finally:
             if self._hold is not None:
                 self._hold.wait()
@@ -170,7 +200,7 @@ class _Body:
     def close(self) -> None:
         try:
             if (close := getattr(self._parts, "close", None)) is not None:
-                self._context.run(close)
+                self._request.run(close)
         finally:
             _end(self._session)
 

@@ -25,7 +25,7 @@ from web_servers import gunicorn_server, uvicorn_server
 
 from rendezvous_raft import Client, InvalidArgument, RendezvousContext, current_context, use_context
 from rendezvous_raft.context import fold_revision
-from rendezvous_raft.instrument import patcher, startup
+from rendezvous_raft.instrument import startup, versions
 from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.propagation import wsgi
@@ -369,7 +369,8 @@ asyncio.run(call_asgi())
 def test_an_old_library_is_left_alone(
     receive: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(patcher, "version", lambda name: "1.1.4")
+    monkeypatch.setattr(versions, "installed_version", lambda name: "1.1.4")
+    monkeypatch.setattr(versions, "_reported", set())
     receive(libraries=["flask"])
     assert not hasattr(Flask.__call__, "__wrapped__")
     assert "does not instrument flask: version 1.1.4 is too old. Install 2.2" in caplog.text

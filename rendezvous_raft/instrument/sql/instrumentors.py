@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
 
+from rendezvous_raft.instrument import versions
 from rendezvous_raft.instrument.imports import after_import, forget
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Source
-from rendezvous_raft.instrument.patcher import Always, Hook, Patcher
+from rendezvous_raft.instrument.patcher import Always, Hook, check_hooks
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.catalog import Catalog, SqlRule
@@ -24,6 +24,7 @@ from rendezvous_raft.instrument.sql.dialects import Dialect
 from rendezvous_raft.instrument.sql.link import Address, Link
 from rendezvous_raft.instrument.sql.tracked import Tracked
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
+from rendezvous_raft.system import clock
 
 ADAPTERS = {
     "alembic": "rendezvous_raft.instrument.sql.adapters.alembic",
@@ -41,6 +42,9 @@ MAPPERS = ("django.db.backends.utils", "sqlalchemy")
 CATALOGS_MAX = 1_000
 """Databases whose answers a process remembers."""
 
+_unusable: set[str] = set()
+"""The drivers whose adapters could not load. Hooks of mappers leave their connections alone."""
+
 
 class SqlInstrumentor(OrderedInstrumentor):
     """What the instrumentors for SQL have in common. See `Instrumentor`."""
@@ -54,7 +58,6 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._connections: dict[int, Tracked] = {}
         self._catalogs: dict[Address, Catalog] = {}
         self._additions: list[Callable[[], None]] = []
-        self._watchers: list[Patcher] = []
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
         self.unfit_until_s: dict[Hashable, float] = {}
@@ -78,8 +81,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         """Replaces the functions of all libraries, now or after their import."""
         if not self._additions:
             super().instrument()
-            moves = any(rule.when_late == "primary" for rule in self.rules)
-            for library in (*self.libraries, *(MAPPERS if moves else ())):
+            for library in self._modules(self.rules):
                 self._additions.append(partial(self._add, library))
                 after_import(library, self._additions[-1])
             self._additions.append(self._watch_flushes)
@@ -90,8 +92,6 @@ class SqlInstrumentor(OrderedInstrumentor):
         """See `Patcher.uninstrument`."""
         while self._additions:
             forget(self._additions.pop())
-        while self._watchers:
-            self._watchers.pop().uninstrument()
         super().uninstrument()
         self._connections.clear()
 
@@ -142,7 +142,7 @@ class SqlInstrumentor(OrderedInstrumentor):
     def catalog(self, dialect: Dialect, address: Address) -> Catalog:
         """Returns what is known about a database."""
         catalog = self._catalogs.get(address)
-        if catalog is None or catalog.expires_s < time.monotonic():
+        if catalog is None or catalog.expires_s < clock.monotonic():
             if len(self._catalogs) >= CATALOGS_MAX:
                 self._catalogs = {}
             catalog = self._catalogs[address] = Catalog(dialect, address.database)
@@ -163,14 +163,41 @@ class SqlInstrumentor(OrderedInstrumentor):
             target = target.connection.driver_connection
         return link_to(target, self.libraries)
 
+    @classmethod
+    def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:
+        def load(module: str) -> None:
+            if module == "sqlalchemy.orm":
+                check_hooks(adapter(module).FlushWatcher(()).hooks())
+            else:
+                check_hooks(_hooks(module, None))
+
+        checks = super()._check_adapters(rules, library) if library else []
+        for module in (*cls._modules(rules), "sqlalchemy.orm"):
+            checks += versions.check_adapter(_name_on_pypi(module), partial(load, module))
+        return checks
+
+    @classmethod
+    def _modules(cls, rules: Iterable[Rule]) -> tuple[str, ...]:
+        moves = any(rule.when_late == "primary" for rule in rules)
+        return *cls.libraries, *(MAPPERS if moves else ())
+
     def _add(self, library: str) -> None:
-        # A transaction may begin before its request, and end after it.
-        is_alias = sys.modules[library].__name__ != library  # see pymysql.install_as_MySQLdb
-        hooks = () if is_alias else adapter(library).hooks()
-        self._replace([(owner, name, Always(hook, self)) for owner, name, hook in hooks])
+        if sys.modules[library].__name__ != library:  # see pymysql.install_as_MySQLdb
+            return
+        name = _name_on_pypi(library)
+        self._load(name, lambda patches: self._replace(patches, _hooks(library, self)))
+        if self._patches[name].has_failed:
+            _unusable.add(library)
+        else:
+            _unusable.discard(library)
 
     def _watch_flushes(self) -> None:
-        self._watchers.append(adapter("sqlalchemy.orm").FlushWatcher(()).instrument())
+        def watch(patches: Any) -> None:
+            versions.check_version("sqlalchemy")
+            watcher = adapter("sqlalchemy.orm").FlushWatcher(()).instrument()
+            patches.subscriptions.callback(watcher.uninstrument)
+
+        self._load("sqlalchemy", watch)
 
     def _forget(self, key: int, pid: int) -> None:
         tracked = self._connections.pop(key, None)
@@ -206,6 +233,17 @@ def adapter(library: str) -> Any:
 def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
     """Returns the link to a connection, if it belongs to one of these libraries."""
     connection = unwrapped(connection)
-    modules = packages_of(connection)
+    modules = packages_of(connection) - _unusable
     links = (adapter(name).link_to(connection) for name in libraries if name in modules)
     return next(links, None)
+
+
+def _hooks(library: str, instrumentor: SqlInstrumentor | None) -> list[tuple[Any, str, Hook]]:
+    versions.check_version(_name_on_pypi(library))
+    hooks = adapter(library).hooks()
+    # A transaction may begin before its request, and end after it.
+    return [(owner, name, Always(hook, instrumentor)) for owner, name, hook in hooks]
+
+
+def _name_on_pypi(module: str) -> str:
+    return "mysqlclient" if module == "MySQLdb" else module.partition(".")[0]

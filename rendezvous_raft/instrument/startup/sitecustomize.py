@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from functools import wraps
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
@@ -45,10 +46,12 @@ def stay_first() -> None:
             return {}
         return {"PYTHONPATH": os.pathsep.join(sorted(entries, key=lambda one: one != here))}
 
+    @wraps(execv)
     def execute(*arguments: Any) -> Any:
         os.environ.update(reordered(os.environ))
         return execv(*arguments)
 
+    @wraps(execve)
     def execute_with(path: Any, argv: Any, env: Any) -> Any:
         changes = {} if env is os.environb else reordered(env)  # that one refuses text as a key
         return execve(path, argv, {**env, **changes} if changes else env)

@@ -17,6 +17,7 @@ from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.versions import OLDEST
 from rendezvous_raft.propagation.calls import context_to_send_async
 
 
@@ -139,7 +140,7 @@ async def _get_status(_: object, original: Hook, job: Any) -> Any:
 
 
 SENDER = Library(
-    "0.26",
+    OLDEST["arq"],
     {
         "arq.connections:ArqRedis.enqueue_job": _enqueue,
         "arq.connections:serialize_job": _dump_job,
@@ -148,7 +149,7 @@ SENDER = Library(
     },
 )
 RECEIVER = Library(
-    "0.26",
+    OLDEST["arq"],
     {
         "arq.worker:Worker.run_job": Always(_run_job),
         "arq.worker:deserialize_job_raw": Always(_load_job),

@@ -16,10 +16,11 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.versions import OLDEST
 
 
 def _publish(
-    _: object, original: Hook, producer: object, body: Any, *rest: Any, **options: Any
+    _: object, original: Hook, producer: object, body: Any, /, *rest: Any, **options: Any
 ) -> Any:
     headers = options.get("headers") or {}
     # Version 1 of Celery's protocol describes a task in the body, and version 2 in the headers.
@@ -127,7 +128,7 @@ def _report_failure(arrivals: Arrivals, original: Hook, *arguments: Any, **optio
 
 
 SENDER = Library(
-    "5.3",
+    OLDEST["celery"],
     {
         "kombu.messaging:Producer.publish": _publish,
         "celery.result:AsyncResult.get": _get_result,
@@ -139,7 +140,7 @@ SENDER = Library(
     },
 )
 RECEIVER = Library(
-    "5.3",
+    OLDEST["celery"],
     {
         "celery.app.trace:build_tracer": Always(_build_tracer),
         "celery.backends.base:Backend.mark_as_done": _report_end,

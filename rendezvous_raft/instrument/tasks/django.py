@@ -19,6 +19,7 @@ from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.versions import OLDEST
 
 _KNOWN_BACKENDS = (
     "django.tasks.backends.dummy",
@@ -137,7 +138,7 @@ async def _get_result_async(_: object, original: Hook, *arguments: Any, **option
 
 
 SENDER = Library(
-    "0.12",
+    OLDEST["django-tasks"],
     {
         "django.tasks.base:Task.enqueue": _enqueue,
         "django.tasks.base:Task.aenqueue": _enqueue_async,
@@ -150,7 +151,7 @@ SENDER = Library(
     },
 )
 RECEIVER = Library(
-    "0.12",
+    OLDEST["django-tasks"],
     {
         "django_tasks_db.management.commands.db_worker:Worker.run_task": Always(_run_task),
         "django_tasks_db.models:DBTaskResult.set_successful": _report_end,

@@ -18,6 +18,7 @@ from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.versions import OLDEST
 
 _SETTLED = ("ack", "nack")
 """The signals that end the work on a message."""
@@ -34,7 +35,7 @@ def _encode(_: object, original: Hook, message: Any) -> Any:
 
 
 def _before(
-    arrivals: Arrivals, original: Hook, broker: object, signal: str, *rest: Any, **options: Any
+    arrivals: Arrivals, original: Hook, broker: object, signal: str, /, *rest: Any, **options: Any
 ) -> Any:
     if signal == "process_message":
         _end_task()  # if an error has kept the last message from being settled
@@ -47,7 +48,7 @@ def _before(
 
 
 def _after(
-    _: object, original: Hook, broker: object, signal: str, *rest: Any, **options: Any
+    _: object, original: Hook, broker: object, signal: str, /, *rest: Any, **options: Any
 ) -> Any:
     try:
         return original(broker, signal, *rest, **options)
@@ -152,7 +153,7 @@ def _ends_at(barrier: Any, key: str) -> list[object]:
 
 
 SENDER = Library(
-    "1.17",
+    OLDEST["dramatiq"],
     {
         "dramatiq.message:Message.encode": _encode,
         "dramatiq.message:Message.get_result": _get_own_result,
@@ -162,7 +163,7 @@ SENDER = Library(
     },
 )
 RECEIVER = Library(
-    "1.17",
+    OLDEST["dramatiq"],
     {
         "dramatiq.broker:Broker.emit_before": Always(_before),
         "dramatiq.broker:Broker.emit_after": Always(_after),

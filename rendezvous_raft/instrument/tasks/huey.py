@@ -18,6 +18,7 @@ from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.queues import warn_not_covered
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.versions import OLDEST
 from rendezvous_raft.propagation.messages import parse_json
 
 _SEPARATOR = b"\nrendezvous:"
@@ -129,7 +130,7 @@ _SERIALIZER: dict[str, Hook] = {
     "huey.api:Huey.deserialize_task": Always(_load_task),
 }
 SENDER = Library(
-    "2.5",
+    OLDEST["huey"],
     {
         **_SERIALIZER,
         "huey.api:Huey.serialize_task": Always(_dump_task),
@@ -138,7 +139,7 @@ SENDER = Library(
     },
 )
 RECEIVER = Library(
-    "2.5",
+    OLDEST["huey"],
     {
         **_SERIALIZER,
         "huey.api:Huey.execute": Always(_execute),

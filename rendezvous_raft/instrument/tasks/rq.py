@@ -16,6 +16,7 @@ from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.instrument.versions import OLDEST
 
 _AFTER = "rendezvous_after:"
 """Followed by the id of a dependency: the field of a job with the context at the end of that."""
@@ -153,7 +154,7 @@ def _place_of_callbacks() -> str:
 
 _CALLBACKS = _place_of_callbacks()
 SENDER = Library(
-    "2.0",
+    OLDEST["rq"],
     {
         "rq.job:Job.to_dict": _dump_job,
         "redis.client:Pipeline.execute": _execute,
@@ -164,7 +165,7 @@ SENDER = Library(
     },
 )
 RECEIVER = Library(
-    "2.0",
+    OLDEST["rq"],
     {
         "rq.job:Job.restore": Always(_restore_job),
         "rq.job:Job.perform": Always(_perform),

@@ -1,0 +1,104 @@
+"""States the versions that each adapter supports, and reports an adapter that cannot load.
+
+An adapter is the set of hooks for one library. There is no newest version: `patcher.py` checks that
+the installed one has each function, with parameters that its hook accepts.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib.metadata import distributions
+
+OLDEST = {
+    "aio-pika": "9.5",
+    "aiokafka": "0.11",
+    "alembic": "1.5",
+    "arq": "0.26",
+    "asyncpg": "0.27",
+    "boto3": "1.35",
+    "botocore": "1.35",
+    "celery": "5.3",
+    "confluent-kafka": "2.3",
+    "django": "4.2",
+    "django-tasks": "0.12",
+    "dramatiq": "1.17",
+    "flask": "2.2",
+    "grpcio": "1.72",
+    "httpx": "0.27",
+    "huey": "2.5",
+    "mysqlclient": "2.1",
+    "psycopg": "3.1",
+    "psycopg2": "2.9",
+    "pymongo": "4.9",
+    "pymysql": "1.0",
+    "redis": "4.5",
+    "requests": "2.31",
+    "rq": "2.0",
+    "sqlalchemy": "1.4",
+    "starlette": "0.27",
+    "stomp.py": "8.2",
+}
+"""The oldest version of each library, by its name on PyPI. docs/instrumentation.md shows them."""
+
+_log = logging.getLogger("rendezvous_raft.instrument.patcher")  # as applications have configured it
+_reported: set[str] = set()
+
+
+@dataclass(frozen=True, slots=True)
+class AdapterCheck:
+    """Whether the adapter of an installed library loads."""
+
+    library: str
+    version: str
+    problem: str
+    """Why the adapter cannot load. Empty: it loads."""
+
+
+def check_adapter(library: str, load: Callable[[], object]) -> list[AdapterCheck]:
+    """Calls a function that loads an adapter. Returns nothing if the library is not installed."""
+    installed = installed_version(library)
+    if not installed:
+        return []
+    try:
+        check_version(library)
+        load()
+    except Exception as error:  # noqa: BLE001 - an unknown version can fail in any way
+        return [AdapterCheck(library, installed, _describe(error))]
+    return [AdapterCheck(library, installed, "")]
+
+
+def installed_version(library: str) -> str:
+    """Returns the version of a library without importing it. Empty: no package has that name."""
+    names = library, f"{library}-binary"  # psycopg2 has both
+    return next((one.version or "" for name in names for one in distributions(name=name)), "")
+
+
+def check_version(library: str, oldest: str = "") -> None:
+    """Raises `RuntimeError` if a library is older than `oldest`, or than its entry in `OLDEST`."""
+    installed, oldest = installed_version(library), oldest or OLDEST.get(library, "0")
+    if installed and _numbers(installed) < _numbers(oldest):
+        raise RuntimeError(f"version {installed} is too old. Install {oldest} or later")
+
+
+def warn_once(library: str, error: Exception) -> None:
+    """Says that the application runs without the adapter of a library."""
+    if library not in _reported:
+        _reported.add(library)
+        _log.warning(
+            "Rendezvous does not instrument %s: %s. The application runs, but reads may be stale",
+            library,
+            _describe(error),
+        )
+
+
+def _describe(error: Exception) -> str:
+    if type(error) is RuntimeError:
+        return str(error)
+    return f"{type(error).__name__}: {error}. docs/instrumentation.md lists the supported versions"
+
+
+def _numbers(version: str) -> list[int]:
+    return [*map(int, re.findall(r"\d+", version)), 0][:2]
