@@ -25,7 +25,9 @@ class ApiWorkload:
     async def start(self, stage: Stage, rng: random.Random) -> None:
         """Starts the clients."""
         self.answers = Answers(stage.ledger)
-        load = self._load(stage.nodes, self.answers, partial(connect, stage.nodes), rng)
+        load = self._load(
+            stage.nodes, self.answers, partial(connect, stage.nodes), rng, traffic=stage.traffic
+        )
         await self._running.enter_async_context(load)
 
     async def drain(self) -> None:

@@ -24,7 +24,7 @@ from chaos.ledger import Ledger
 from chaos.load import spot_check
 from chaos.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
 from chaos.scenario import Scenario
-from chaos.stage import NODES, Fault, Stage, Turn, Void, Workload
+from chaos.stage import ALONE, NODES, Fault, Stage, Turn, Void, Workload
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.node_process import NodeFailed
@@ -168,9 +168,12 @@ class Run:
         }
         end_s = time.monotonic() + self.plan.duration_s
         while time.monotonic() < end_s and (lanes or scenario.repeat):
+            for _ in range(scenario.long_faults):
+                if ALONE in lanes and time.monotonic() < end_s:
+                    await self._run_lane(stage, lanes, ALONE, until_s=0)
             until_s = min(end_s, time.monotonic() + scenario.stretch_s)
             async with asyncio.TaskGroup() as group:
-                for lane in list(lanes):
+                for lane in [lane for lane in lanes if lane != ALONE]:
                     group.create_task(self._run_lane(stage, lanes, lane, until_s))
             await stage.nodes.caught_up()
             requests = list(stage.ledger.by_request)
@@ -197,7 +200,12 @@ class Run:
             targets.append(target)
             stage.history.record(
                 history.FaultBegan(
-                    number=number, kind=fault.name, target=target, loses_data=fault.loses_data
+                    number=number,
+                    kind=fault.name,
+                    target=target,
+                    loses_data=fault.loses_data,
+                    is_long=fault.lane == ALONE,
+                    keeps_majority=fault.keeps_majority,
                 )
             )
 
@@ -210,7 +218,7 @@ class Run:
             note = str(void)
         if not targets:
             begin("")
-        if fault.lane == NODES:
+        if fault.lane in {NODES, ALONE}:
             await stage.nodes.caught_up()
         stage.history.record(history.FaultEnded(number=number, proof=proof, note=note))
         if proof:
@@ -244,8 +252,10 @@ Deck = Iterator[tuple[Fault, random.Random]]
 
 def deal(faults: list[Fault], scenario: Scenario, rng: random.Random) -> Deck:
     """Yields faults, each with a generator for its choices. All come once before any repeats."""
+    # A short run has time for only a few long faults, and their order says which.
+    is_shuffled = scenario.order == "shuffled" and all(fault.lane != ALONE for fault in faults)
     for _ in itertools.count() if scenario.repeat else range(1):
-        for fault in rng.sample(faults, len(faults)) if scenario.order == "shuffled" else faults:
+        for fault in rng.sample(faults, len(faults)) if is_shuffled else faults:
             yield fault, random.Random(rng.getrandbits(64))  # noqa: S311 (replayable)
 
 

@@ -59,7 +59,7 @@ class Started(Event):
     scenario: str
     seed: int
     nodes: int
-    workloads: Sequence[Literal["api", "social", "website", "scaling"]]
+    workloads: Sequence[Literal["api", "social", "website", "scaling", "canary"]]
     command: str
     """The command that repeats the run."""
     wall_s: float = field(default_factory=time.time)
@@ -74,6 +74,10 @@ class FaultBegan(Event):
     target: str = ""
     loses_data: bool = False
     """Whether a datastore may lose acknowledged writes through it, as in a failover."""
+    is_long: bool = False
+    """Whether it is the only fault, and lasts longer than a caller may wait."""
+    keeps_majority: bool = False
+    """Whether it is certain that a majority works meanwhile."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,6 +256,71 @@ class Failed(Event):
     """A request to the website has ended with an error."""
 
     detail: str
+
+
+# The workload `canary`
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Idled(Event):
+    """No workload began anything until now."""
+
+    began_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Starved(Event):
+    """A thread of the run has waited this long for a CPU or for the real disk."""
+
+    began_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Served(Event):
+    """A client that knows all nodes has got what it waited for, or the run has ended first."""
+
+    task: str
+    node: str
+    """The node that the client prefers."""
+    called_s: float
+    error: str = ""
+    """The code of the last error on the way."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Probed(Event):
+    """A write through a single member has returned."""
+
+    node: str
+    called_s: float
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hung(Event):
+    """A member could store nothing until now. It may have passed writes on to the others."""
+
+    node: str
+    began_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Signalled(Event):
+    """The operator has looked at readiness, at `check health` or at the alerts."""
+
+    signal: str
+    called_s: float
+    blamed: Mapping[str, str]
+    """The reason for each member with which the signal finds fault."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recounted(Event):
+    """The harness has looked for all background registrations, after the last fault."""
+
+    writes: int
+    missing: Mapping[str, float]
+    """The time of each write that the cluster does not know, by request id."""
 
 
 # The files

@@ -23,6 +23,9 @@ from rendezvous_raft.replication.raft.links.messages import split_address
 from rendezvous_raft.replication.raft.log.files import RealFile
 from rendezvous_raft.system import syncing
 
+POLL_S = 0.02
+SLOW_SYNC_S = 0.05
+
 
 class Hooks(ctypes.Structure):
     """The switches of one node."""
@@ -32,10 +35,13 @@ class Hooks(ctypes.Structure):
     failing: bool
     """Syncs fail with EIO."""
     sync_delay_s: float
+    """Added to each sync. A change also applies to a sync in progress."""
     clock_offset_s: float
     """Added to the wall clock."""
     hits: int
     """Number of calls that a switch of the disk has delayed or failed. The node counts them."""
+    disk_wait_s: float
+    """Total time of the real syncs that were slow without any switch. The node adds it up."""
 
     _fields_ = (
         ("full", ctypes.c_bool),
@@ -43,6 +49,7 @@ class Hooks(ctypes.Structure):
         ("sync_delay_s", ctypes.c_double),
         ("clock_offset_s", ctypes.c_double),
         ("hits", ctypes.c_uint64),
+        ("disk_wait_s", ctypes.c_double),
     )
 
 
@@ -63,22 +70,36 @@ def _hook_disk(hooks: Hooks) -> None:
         if hooks.failing:
             hooks.hits += 1
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        if delay_s := hooks.sync_delay_s:
+        if hooks.sync_delay_s:
             hooks.hits += 1
-            time.sleep(delay_s)
+            began_s = time.monotonic()
+            while (left_s := began_s + hooks.sync_delay_s - time.monotonic()) > 0:
+                time.sleep(min(left_s, POLL_S))
 
-    _precede(RealFile, "write_at", before_write)
-    _precede(RealFile, "allocate", before_write)
-    _precede(syncing, "sync", before_sync)
-    _precede(syncing, "sync_content", before_sync)
+    def after_sync(took_s: float) -> None:
+        if took_s > SLOW_SYNC_S:
+            hooks.disk_wait_s += took_s
+
+    _wrap(RealFile, "write_at", before_write)
+    _wrap(RealFile, "allocate", before_write)
+    _wrap(syncing, "sync", before_sync, after_sync)
+    _wrap(syncing, "sync_content", before_sync, after_sync)
 
 
-def _precede(owner: object, name: str, before: Callable[[], None]) -> None:
+def _wrap(
+    owner: object,
+    name: str,
+    before: Callable[[], None],
+    after: Callable[[float], None] = lambda _took_s: None,
+) -> None:
     function = getattr(owner, name)
 
     def hooked(*arguments: object) -> object:
         before()
-        return function(*arguments)
+        began_s = time.monotonic()
+        result = function(*arguments)
+        after(time.monotonic() - began_s)
+        return result
 
     setattr(owner, name, hooked)
 

@@ -130,9 +130,11 @@ class Writer:
         self._rng = rng
         self._number = 0
 
-    async def run(self, stop: asyncio.Event) -> None:
+    async def run(self, stop: asyncio.Event, traffic: asyncio.Event | None = None) -> None:
         """Writes until `stop` is set, and completes the last operation before it returns."""
         while not stop.is_set():
+            if traffic:
+                await traffic.wait()
             self._number += 1
             branch_id = f"{self._name}-{self._number}"
             request_id = f"request-{self._name}-{self._number // BRANCHES_PER_REQUEST}"
@@ -195,10 +197,12 @@ class Reader:
         self._up_since = up_since
         self._rng = rng
 
-    async def run(self, stop: asyncio.Event) -> None:
+    async def run(self, stop: asyncio.Event, traffic: asyncio.Event | None = None) -> None:
         """Runs requests until `stop` is set, and completes the last one before it returns."""
         number = 0
         while not stop.is_set():
+            if traffic:
+                await traffic.wait()
             number += 1
             request_id = f"request-{self._name}-{number}"
             branches = [f"{self._name}-{number}-{n}" for n in range(self._rng.randint(2, 4))]
@@ -326,6 +330,7 @@ async def run_load(
     writers: int,
     readers: int,
     rate: float,
+    traffic: asyncio.Event | None = None,
 ) -> AsyncIterator[None]:
     """Writes and reads through all nodes until the context ends, and completes each operation.
 
@@ -338,6 +343,7 @@ async def run_load(
             can use every node.
         readers: Number of readers per node.
         rate: Highest number of operations per second, summed over all writers; 0 means no limit.
+        traffic: No request begins while it is not set.
     """
     stop = asyncio.Event()
     names, ledger = nodes.names, answers.ledger
@@ -356,7 +362,7 @@ async def run_load(
             client = await stack.enter_async_context(connect(order))
             recorded = RecordedClient(client, ledger)
             writer = Writer(f"w{number}", recorded, pause_s, new_rng())
-            load.append(asyncio.create_task(writer.run(stop)))
+            load.append(asyncio.create_task(writer.run(stop, traffic)))
         routes = []
         for own, name in enumerate(names):
             for nodes_known in ((name,), (*names[own:], *names[:own])):
@@ -364,7 +370,7 @@ async def run_load(
                 routes.append(Route(nodes_known, client))
         for number in range(readers * len(names)):
             reader = Reader(f"r{number}", routes, ledger, answers, nodes.up_since, new_rng())
-            load.append(asyncio.create_task(reader.run(stop)))
+            load.append(asyncio.create_task(reader.run(stop, traffic)))
         try:
             yield
             stop.set()

@@ -49,6 +49,8 @@ def facts(judged: Judgement) -> Iterator[str]:
     yield f"{len(proved)} faults of {len(set(proved))} kinds took effect, {len(void)} void" + (
         f" ({', '.join(sorted(set(void)))})" if void else ""
     )
+    if judged.starved_s >= 1:
+        yield f"the run waited {judged.starved_s:.0f} s for a CPU or the disk of the machine"
     if judged.errors:
         yield "errors: " + ", ".join(f"{n} {code}" for code, n in sorted(judged.errors.items()))
     if judged.lost_in_failover:

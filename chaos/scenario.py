@@ -27,7 +27,7 @@ def _compatible(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-Name = Literal["api", "social", "website", "scaling"]
+Name = Literal["api", "social", "website", "scaling", "canary"]
 Seconds = Annotated[float, Field(ge=0, le=3_600)]
 Range = Annotated[tuple[Seconds, Seconds], AfterValidator(_ascending)]
 
@@ -49,6 +49,8 @@ class Scenario(BaseModel):
     pause_s: Range = (0.5, 2.0)
     stretch_s: Annotated[Seconds, Field(gt=0)] = 60.0
     quiet_s: Seconds = 12.0
+    long_faults: int = Field(default=1, ge=1)
+    idle_s: Seconds = 12.0
     rate: float = Field(default=60.0, ge=0, allow_inf_nan=False)
 
     def new_workloads(self) -> list[Workload]:
@@ -66,6 +68,10 @@ class Scenario(BaseModel):
             from chaos.scaling import ScalingWorkload  # noqa: PLC0415 (needs drivers)
 
             found.append(ScalingWorkload())
+        if "canary" in self.workloads:
+            from chaos.canary import CanaryWorkload  # noqa: PLC0415 (needs PyYAML)
+
+            found.append(CanaryWorkload(idle_s=self.idle_s))
         if "api" in self.workloads:
             found.append(ApiWorkload(rate=self.rate))
         return found

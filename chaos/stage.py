@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from chaos.history import History
+from chaos.history import History, Idled
 from chaos.hooks import Hooks
 from chaos.ledger import Ledger
 from chaos.nodes import Nodes
@@ -19,6 +20,8 @@ NODES = "nodes"
 """The lane of faults that take nodes out of service. All have caught up before the next one."""
 BACKGROUND = "background"
 """The lane of faults that a cluster must bear in addition."""
+ALONE = "alone"
+"""The lane of the long faults. No other fault overlaps with them."""
 PROOF_TIMEOUT_S = 30.0
 POLL_S = 0.05
 EvidenceT = TypeVar("EvidenceT")
@@ -44,6 +47,23 @@ class Stage:
     """For each killed leader, the time until a write was acknowledged."""
     recoveries_s: list[float] = field(default_factory=list)
     """For each kill of all nodes, the time from their restart to an acknowledged write."""
+    traffic: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set except in idle periods. A workload waits for it before it begins a request."""
+
+    def __post_init__(self) -> None:
+        """Lets the load run."""
+        self.traffic.set()
+
+    @contextmanager
+    def idle(self) -> Iterator[None]:
+        """Holds back all load until the block ends, so that heartbeats and feeds come to rest."""
+        began_s = time.monotonic()
+        self.traffic.clear()
+        try:
+            yield
+        finally:
+            self.traffic.set()
+            self.history.record(Idled(began_s=began_s))
 
     def state_of(self, node: str) -> Path:
         """Returns the data directory of a node."""
@@ -87,6 +107,8 @@ class Fault:
     """Faults of one lane follow each other. Those of different lanes overlap."""
     loses_data: bool = False
     """Whether a datastore may lose acknowledged writes through this fault."""
+    keeps_majority: bool = False
+    """Whether callers must be served during this fault. Only a long fault can promise that."""
 
 
 class Workload(Protocol):

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from chaos import history
+from chaos.availability import LIMIT_S, Availability
 from chaos.history import WEBSITE, Event
 from chaos.ledger import Ledger, Violations
 from chaos.reads import Reads
@@ -24,6 +25,9 @@ CLOSED = "no closed branch open again"
 ONCE = "one effect for each id"
 LIVE = "every wait for data that arrived ends"
 SERVED = "no web request fails"
+PROGRESS = f"a working majority serves within {LIMIT_S:g} s"
+TRUTH = "readiness, health and alerts tell the truth"
+KEPT = "no background registration dropped"
 KINDS = {
     FRESH: ("stale read", "false release"),
     DURABLE: ("lost", "diverged"),
@@ -31,6 +35,9 @@ KINDS = {
     ONCE: ("duplicated", "false failure", "unexpected"),
     LIVE: ("stuck wait", "late release"),
     SERVED: ("failed request",),
+    PROGRESS: ("no progress", "slow majority"),
+    TRUTH: ("false health", "false alarm"),
+    KEPT: ("dropped",),
 }
 """The kinds of violations that break each promise."""
 STARVED_SHARE = 1 / 3
@@ -65,6 +72,7 @@ class Fault:
     """Empty: the fault is void."""
     note: str
     loses_data: bool
+    is_long: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +95,8 @@ class Judgement:
     errors: dict[str, int]
     lost_in_failover: int
     """Number of acknowledged writes that a datastore lost when it failed over."""
+    starved_s: float = 0.0
+    """The part of `seconds` that the checks of `canary` did not count."""
 
 
 def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
@@ -116,14 +126,16 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
         gaps.append("the run did not reach its end")
     gaps += replay.gaps()
     gaps += [f'"{c.promise}" had no {c.cases} to judge' for c in checks if not c.judged]
-    void = sum(not fault.proof for fault in faults)
-    if 2 * void > len(faults):
-        gaps.append(f"{void} of {len(faults)} faults are void")
+    for name, some in (("faults", faults), ("long faults", [f for f in faults if f.is_long])):
+        void = sum(not fault.proof for fault in some)
+        if 2 * void > len(some):
+            gaps.append(f"{void} of {len(some)} {name} are void")
+    end_s = last_s if healed is None else healed.at_s
     return Judgement(
         verdict="fail" if failures else "invalid" if gaps else "pass",
         reasons=failures + gaps,
         run=run,
-        seconds=(last_s if healed is None else healed.at_s) - run.at_s,
+        seconds=end_s - run.at_s,
         checks=checks,
         faults=faults,
         violations=dict(violations),
@@ -131,6 +143,7 @@ def judge(events: Sequence[Event], defects: Sequence[str] = ()) -> Judgement:
         violated_s=sorted(replay.violated_s),
         errors=replay.ledger.errors,
         lost_in_failover=replay.reads.lost_in_failover,
+        starved_s=end_s - run.at_s - replay.canary.lost.net_s(run.at_s, end_s),
     )
 
 
@@ -145,7 +158,15 @@ def _faults(events: Sequence[Event], start_s: float, last_s: float) -> Iterator[
         if isinstance(began, history.FaultBegan):
             end = ends.get(began.number, never)
             times = began.at_s - start_s, end.at_s - start_s
-            yield Fault(began.kind, began.target, *times, end.proof, end.note, began.loses_data)
+            yield Fault(
+                began.kind,
+                began.target,
+                *times,
+                end.proof,
+                end.note,
+                began.loses_data,
+                began.is_long,
+            )
 
 
 class _Replay:
@@ -161,9 +182,10 @@ class _Replay:
         self.answers = Answers(self.ledger, sorted(spans + self._stalls), run.wall_s - run.at_s)
         self.reads = Reads(events, failovers, run.wall_s - run.at_s)
         self.pages = Reads(events, [], run.wall_s - run.at_s, of_website=True)
-        self.found = self.ledger.violations, self.reads.violations, self.pages.violations
+        self.canary = Availability(events, run.wall_s - run.at_s)
+        self.found = [one.violations for one in (self.ledger, self.reads, self.pages, self.canary)]
         self._requests = 0
-        self.violated_s: set[float] = set()
+        self.violated_s = {round(at_s - run.at_s, 1) for at_s in self.canary.violated_s}
         self._stored: set[str] = set()
         self._compared = 0
         self._orphan = ""
@@ -205,6 +227,13 @@ class _Replay:
                 (LIVE, reads.arrived, "final waits for data that arrived"),
             )
         yield from rows(WEBSITE, self.pages.violations, (SERVED, self._requests, "visits"))
+        yield from rows(
+            "canary",
+            self.canary.violations,
+            (PROGRESS, self.canary.calls, "calls while a majority worked"),
+            (TRUTH, self.canary.signals, "signals compared with a member"),
+            (KEPT, self.canary.registrations, "background registrations"),
+        )
 
     def gaps(self) -> Iterator[str]:
         """Yields what the history lacks."""

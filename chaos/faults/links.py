@@ -37,7 +37,8 @@ def _around(nodes: Nodes, names: Sequence[str]) -> list[DelayLink]:
 
 
 @contextmanager
-def _cut(links: Collection[DelayLink], *, reset: bool = False) -> Iterator[None]:
+def cut(links: Collection[DelayLink], *, reset: bool = False) -> Iterator[None]:
+    """Cuts links until the block ends."""
     for link in links:
         link.cut(reset=reset)
     try:
@@ -51,13 +52,18 @@ def _held(links: Collection[DelayLink]) -> int:
     return sum(link.statistics().bytes_held for link in links)
 
 
-async def _hold(turn: Turn, links: Collection[DelayLink]) -> int:
-    """Waits for the time of the fault. Returns how many bytes the links held back."""
+async def held_back(links: Collection[DelayLink]) -> int:
+    """Returns how many bytes the links hold back, as soon as they hold any."""
 
     async def held() -> int:
         return _held(links)
 
-    count = await evidence(held, "the links held nothing back")
+    return await evidence(held, "the links held nothing back")
+
+
+async def _hold(turn: Turn, links: Collection[DelayLink]) -> int:
+    """Waits for the time of the fault. Returns how many bytes the links held back."""
+    count = await held_back(links)
     await asyncio.sleep(turn.hold_s)
     return max(count, _held(links))
 
@@ -69,7 +75,7 @@ async def _cut_off_leader(turn: Turn, *, sending: bool, receiving: bool) -> str:
     links = _between(nodes, [leader], others) if sending else []
     links += _between(nodes, others, [leader]) if receiving else []
     turn.begin(leader)
-    with _cut(links):
+    with cut(links):
         held = await _hold(turn, links)
         name, term = await nodes.leader(others)
     return f"the links held {held} bytes back, and {name} led in term {term}"
@@ -87,7 +93,7 @@ async def _isolate_region(turn: Turn) -> str:
         return max(0, ahead - behind)
 
     turn.begin(f"{region} ({', '.join(inside)})")
-    with _cut(links := _around(nodes, inside)):
+    with cut(links := _around(nodes, inside)):
         await _hold(turn, links)
         await nodes.leader(outside)
         return f"{region} fell {await evidence(lag, 'the region did not lag')} entries behind"
@@ -99,7 +105,7 @@ async def _cut_one_link(turn: Turn) -> str:
     follower = turn.rng.choice(nodes.others(leader))
     links = [nodes.cluster.links[leader, follower], nodes.cluster.links[follower, leader]]
     turn.begin(f"{leader}, {follower}")
-    with _cut(links):
+    with cut(links):
         return f"the links held {await _hold(turn, links)} bytes back"
 
 
@@ -113,7 +119,7 @@ async def _flap(turn: Turn, *, reset: bool) -> str:
     async def flap() -> int:
         nonlocal cuts
         connections = sum(link.statistics().connections_open for link in links)
-        with _cut(links, reset=reset):
+        with cut(links, reset=reset):
             await asyncio.sleep(turn.rng.uniform(*FLAP_S))
             cuts += bool(connections if reset else _held(links))
         await asyncio.sleep(turn.rng.uniform(*FLAP_S))
@@ -169,7 +175,7 @@ async def _cut_clients(turn: Turn) -> str:
     victim = turn.rng.choice(turn.stage.nodes.names)
     links = [turn.stage.nodes.client_links[victim]]
     turn.begin(victim)
-    with _cut(links):
+    with cut(links):
         return f"the link held {await _hold(turn, links)} bytes back"
 
 
@@ -182,7 +188,7 @@ async def _reset_clients(turn: Turn) -> str:
         nonlocal lost
         await asyncio.sleep(turn.rng.uniform(3, 10) * CLIENT_DELAY_S)
         lost += _held(links)
-        with _cut(links, reset=True):
+        with cut(links, reset=True):
             return lost
 
     for link in links:

@@ -47,7 +47,8 @@ DATASTORE_ERRORS = (
 class Users:
     """The load of the workload. Faults use its records as their evidence."""
 
-    def __init__(self, network: SocialNetwork, history: History) -> None:
+    def __init__(self, network: SocialNetwork, history: History, traffic: asyncio.Event) -> None:
+        self._traffic = traffic
         self.network = network
         self._history = history
         self.writes: list[Written] = []
@@ -64,6 +65,7 @@ class Users:
     async def keep_posting(self, rng: random.Random) -> None:
         """Posts at random times until it is cancelled."""
         while True:
+            await self._traffic.wait()
             self.post()
             await asyncio.sleep(rng.expovariate(POSTS_PER_S))
 
@@ -94,6 +96,7 @@ class Users:
                 await self._read(reader, post_id, context, WAIT_S, final=False)
 
         for number in itertools.count(1):
+            await self._traffic.wait()
             async with asyncio.TaskGroup() as group:
                 for pause_s in DRAFT_AGES_S:
                     group.create_task(write_and_read(f"direct-{number}-{pause_s}", pause_s))

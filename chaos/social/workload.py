@@ -51,7 +51,9 @@ class SocialWorkload:
         endpoints = {one: stage.nodes.endpoints(one) for one in (WRITER_REGION, READER_REGION)}
         directory = self._stack.enter_context(temporary_directory("rendezvous-chaos-"))
         network = SocialNetwork(directory, endpoints, lag_s=LAG_S, one_way_s=MESSAGE_S, logs=logs)
-        self._users = Users(await self._stack.enter_async_context(network), stage.history)
+        self._users = Users(
+            await self._stack.enter_async_context(network), stage.history, stage.traffic
+        )
         self._client = AsyncClient(endpoints[READER_REGION], region=READER_REGION)
         self._stack.push_async_callback(self._client.close)
         self._posting = asyncio.create_task(self._users.keep_posting(rng))

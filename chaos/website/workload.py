@@ -90,7 +90,7 @@ class WebsiteWorkload:
 
     async def start(self, stage: Stage, rng: random.Random) -> None:
         """See `Workload.start`."""
-        self._history, stack = stage.history, self._stack
+        self._history, self._traffic, stack = stage.history, stage.traffic, self._stack
         directory = stack.enter_context(temporary_directory("rendezvous-chaos-"))
         self._store = PostgresStore(directory, one_way_s=LAG_S)
         stack.push_async_callback(self._store.stop)
@@ -181,6 +181,7 @@ class WebsiteWorkload:
     async def _browse(self, visits: Iterator[Visit], rng: random.Random) -> None:
         cookie = ""
         while not self._is_draining:
+            await self._traffic.wait()
             visit = next(visits)
             cookie = await self._visit(visit, cookie)
             self._visits.append(visit)

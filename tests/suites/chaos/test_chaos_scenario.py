@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from chaos.__main__ import parse_arguments
 from chaos.faults import CLUSTER_FAULTS
 from chaos.harness import deal
 from chaos.scenario import Scenario
+from chaos.stage import ALONE
 
 NAMES = [fault.name for fault in CLUSTER_FAULTS]
 
@@ -31,6 +33,12 @@ def test_every_kind_comes_once_before_any_repeats(seed: int) -> None:
 
 def test_the_seed_decides_the_order_and_the_choices(seed: int) -> None:
     assert dealt(seed, 50) == dealt(seed, 50) != dealt(seed + 1, 50)
+
+
+def test_long_faults_keep_their_order(seed: int) -> None:
+    faults = [replace(fault, lane=ALONE) for fault in CLUSTER_FAULTS]
+    deck = deal(faults, Scenario(repeat=False), random.Random(seed))
+    assert [fault.name for fault, _ in deck] == NAMES
 
 
 def test_a_list_can_run_once_as_it_is_written() -> None:
@@ -63,7 +71,7 @@ def test_a_wrong_file_is_refused_with_its_key(tmp_path: Path, text: str, message
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--scenario", "nothing"], "the names are api, ci, kill"),
+        (["--scenario", "nothing"], "the names are api, canary, ci, kill"),
         (["--duration", "soon"], "not a duration"),
         (["--duration", "0s"], "more than 0"),
         (["--nodes", "4"], "invalid choice"),

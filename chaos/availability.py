@@ -1,0 +1,155 @@
+"""Judges whether the cluster serves while it can, and whether it says so when a member cannot.
+
+*Progress* holds while a majority works. Its violations are:
+
+- no progress: a caller or monitor that knows all nodes was not served within `LIMIT_S`;
+- slow majority: no member completed a write promptly for `LIMIT_S`.
+
+*Truth* compares each signal for operators with the writes through each single member:
+
+- false health: a signal finds no fault with a member that has failed all writes for `LIMIT_S`, or
+  whose disk has hung for that long;
+- false alarm: a signal blames a member for `LIMIT_S`, while the member serves all writes and is not
+  the target of a fault.
+
+All durations are net time (`starvation.py`). They begin anew after an idle period, and after a
+short fault: those overlap, so nobody knows whether a majority works during them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from chaos import history
+from chaos.history import Event, FaultBegan
+from chaos.ledger import Violations
+from chaos.starvation import Span, Spans
+from chaos.waits import utc
+
+LIMIT_S = 10.0
+"""Time for an election, for two attempts of 3 s at a node that is silent, and for their pauses."""
+PROMPT_S = 0.5
+"""A write that takes longer has waited for more than loopback and working disks."""
+
+_Sample = tuple[float, float, bool]
+"""The start and the end of an observation, and its result."""
+
+
+class Availability:
+    """Judges a whole history. `wall_offset_s` is the wall clock minus the monotonic clock."""
+
+    def __init__(self, events: Sequence[Event], wall_offset_s: float) -> None:
+        self.violations = Violations()
+        self.violated_s: list[float] = []
+        self.calls = 0
+        """Number of calls that were made while a majority worked."""
+        self.signals = 0
+        """Number of times that a signal was compared with what a member did."""
+        self.registrations = 0
+        """Number of background registrations that were looked for at the end."""
+        self.lost = Spans((e.began_s, e.at_s) for e in events if isinstance(e, history.Starved))
+        self._offset_s = wall_offset_s
+        ends = {e.number: e.at_s for e in events if isinstance(e, history.FaultEnded)}
+        self._faults = [
+            (e, ends.get(e.number, math.inf)) for e in events if isinstance(e, FaultBegan)
+        ]
+        self._idle = [(e.began_s, e.at_s) for e in events if isinstance(e, history.Idled)]
+        self._hung = [e for e in events if isinstance(e, history.Hung)]
+        probes = [e for e in events if isinstance(e, history.Probed)]
+        signals = [e for e in events if isinstance(e, history.Signalled)]
+        if probes:
+            self._judge_progress(events, probes)
+        for node in sorted({probe.node for probe in probes}):
+            writes = [(e.called_s, e.at_s, not e.error) for e in probes if e.node == node]
+            for name in sorted({e.signal for e in signals}):
+                self._judge_truth(node, writes, [e for e in signals if e.signal == name])
+        for event in events:
+            if isinstance(event, history.Recounted):
+                self._judge_registrations(event)
+
+    def _judge_progress(self, events: Sequence[Event], probes: list[history.Probed]) -> None:
+        excused = self._excused(lambda fault: not fault.keeps_majority)
+        reads: defaultdict[str, list[_Sample]] = defaultdict(list)
+        for e in events:
+            if isinstance(e, history.Served):
+                self.calls += any(excused.gaps(e.called_s, e.at_s))
+                text = f"a {e.task} that prefers {e.node} was not served ({e.error or 'no error'})"
+                self._limit("no progress", text, [(e.called_s, e.at_s)], excused)
+            elif isinstance(e, history.Read) and e.copies and not e.final:
+                reads[e.store].append((e.at_s, e.at_s, e.granted))
+        for store, samples in reads.items():
+            text = f"no wait for data that had arrived in {store} was granted"
+            self._limit("no progress", text, _streaks(samples, of=False), excused)
+        prompt = (
+            (e.at_s, e.at_s, not e.error and self.lost.net_s(e.called_s, e.at_s) < PROMPT_S)
+            for e in probes
+        )
+        text = f"no member completed a write within {PROMPT_S:g} s"
+        self._limit("slow majority", text, _streaks(prompt, of=False), excused)
+
+    def _judge_truth(
+        self, node: str, writes: list[_Sample], signals: list[history.Signalled]
+    ) -> None:
+        def during(spans: Iterable[Span], excused: Spans) -> Iterator[tuple[float, list[_Sample]]]:
+            for span in spans:
+                for from_s, until_s in excused.gaps(*span):
+                    inside = [e for e in signals if from_s <= e.called_s and e.at_s <= until_s]
+                    self.signals += len(inside)
+                    yield from_s, [(e.called_s, e.at_s, node in e.blamed) for e in inside]
+
+        name = signals[0].signal
+        excused = self._excused(lambda fault: not fault.is_long)
+        # A member may have recovered while its last failed write was still waiting.
+        starts = ((called_s, called_s, served) for called_s, _, served in writes)
+        for state, unable in (
+            ("which had failed all writes", _streaks(starts, of=False)),
+            ("whose disk had hung", ((e.began_s, e.at_s) for e in self._hung if e.node == node)),
+        ):
+            for from_s, said in during(unable, excused):
+                spans = [(from_s, called_s) for called_s, _, is_blamed in said if not is_blamed]
+                text = f"{name} found no fault with {node}, {state}"
+                self._limit("false health", text, spans[-1:], excused)
+        excused = self._excused(lambda fault: not fault.is_long or fault.target == node)
+        for _, said in during(_streaks(writes, of=True), excused):
+            text = f"{name} blamed {node}, which served all writes"
+            self._limit("false alarm", text, _streaks(said, of=True), excused)
+
+    def _judge_registrations(self, event: history.Recounted) -> None:
+        self.registrations += event.writes
+        if event.missing:
+            times = event.missing.values()
+            text = f"{len(times)} of {event.writes} writes, such as {next(iter(event.missing))},"
+            self._add("dropped", f"{text} were never registered", min(times), max(times))
+
+    def _excused(self, excuses: Callable[[FaultBegan], bool]) -> Spans:
+        faults = [(fault.at_s, end_s) for fault, end_s in self._faults if excuses(fault)]
+        return Spans(faults + self._idle)
+
+    def _limit(self, kind: str, text: str, spans: Iterable[Span], excused: Spans) -> None:
+        """Adds a violation for each span that lasts longer than the limit without an excuse."""
+        for span in spans:
+            for from_s, until_s in excused.gaps(*span):
+                if (net_s := self.lost.net_s(from_s, until_s)) > LIMIT_S:
+                    self._add(kind, f"{text} for {net_s:.1f} s of net time", from_s, until_s)
+                    break
+
+    def _add(self, kind: str, text: str, from_s: float, until_s: float) -> None:
+        faults = ", ".join(
+            f"{fault.kind} ({fault.target})"
+            for fault, end_s in self._faults
+            if fault.is_long and fault.at_s <= until_s and end_s >= from_s
+        )
+        times = f"{utc(from_s + self._offset_s)} to {utc(until_s + self._offset_s)}"
+        self.violations.add(kind, f"{text}; {times}; long faults: {faults or 'none'}")
+        self.violated_s.append(until_s)
+
+
+def _streaks(samples: Iterable[_Sample], *, of: bool) -> Iterator[Span]:
+    """Yields the spans in which all observations had this result."""
+    for result, group in itertools.groupby(samples, key=lambda sample: sample[2]):
+        if result == of:
+            streak = list(group)
+            yield streak[0][0], streak[-1][1]
