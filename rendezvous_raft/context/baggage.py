@@ -5,10 +5,11 @@ The other members belong to the application. They stay as they are, and never gi
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
-from rendezvous_raft.protocol.limits import BAGGAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import BAGGAGE_BYTES_MAX, CONTEXT_BYTES_MAX
 
 HEADER = "baggage"
 MEMBER = "rendezvous"
@@ -16,14 +17,16 @@ MEMBERS_MAX = 64
 """The specification lets a service drop further members."""
 MEMBER_BYTES_MAX = 4_096
 """OpenTelemetry drops a longer member."""
+_VALUE_CHARACTERS_MAX = 12 * (CONTEXT_BYTES_MAX + 1)
+"""One character takes at most four escapes."""
+_OUR_VALUE = re.compile(rf"(?:^|,)\s*+{MEMBER}\s*+=\s*+([^,;]+)")
 
 
 def find(header: str) -> str:
     """Returns the text of the context in a header. Empty: it has none."""
-    for member in header.split(",") if MEMBER in header else ():
-        if _is_ours(member) and (value := member.partition("=")[2].partition(";")[0].strip()):
-            return unquote(value)
-    return ""
+    found = _OUR_VALUE.search(header) if MEMBER in header else None
+    # The part that is kept of a longer value is still too long for a context, and counts as such.
+    return unquote(found[1].rstrip()[:_VALUE_CHARACTERS_MAX]) if found else ""
 
 
 def merged(header: str, texts: Iterable[str]) -> str:

@@ -25,6 +25,7 @@ from rendezvous_raft.interceptor.messages import (
     header_lines,
     with_client,
 )
+from rendezvous_raft.observability.http_connection import HeadLimit
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.system.listening import close_server
@@ -41,6 +42,8 @@ REQUESTS_MAX = 4_096
 """Requests in progress on one replica."""
 KEYS_MAX = 1_000_000
 """Keys that have not expired. Each takes about 350 bytes."""
+HEAD_BYTES_MAX = 1024 * 1024
+"""Of the first line and all headers of a request together. They enter the log like its body."""
 UPLOAD_S_MAX = 60.0
 """Time for a client to send a body."""
 _OFFERS = ("h2", "http/", "tls/")
@@ -232,6 +235,7 @@ class _Connection(web.RequestHandler):
             max_headers=HEADERS_MAX,
             access_log=None,  # type: ignore[arg-type]
         )
+        self._parser = HeadLimit(self._parser, HEAD_BYTES_MAX)  # type: ignore[assignment]
         self.cut_body: StreamReader | None = None
         """The body within which the input ended."""
         self._newest_body: StreamReader = EMPTY_PAYLOAD

@@ -5,13 +5,18 @@ Nodes and gateways use `server/api/http_port.py`, which adds TLS and limits the 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
+from typing import cast
 
 from aiohttp import web
 
-from rendezvous_raft.protocol.hooks import BACKLOG, HEADER_BYTES_MAX, LINE_BYTES_MAX
+from rendezvous_raft.observability.http_connection import HttpConnection
+from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.system.listening import close_server
 
 
 @asynccontextmanager
@@ -21,17 +26,16 @@ async def serving(application: web.Application, address: Address) -> AsyncIterat
     Raises:
         OSError: The address is in use or does not belong to this machine.
     """
-    runner = web.AppRunner(
-        application,
-        access_log=None,
-        shutdown_timeout=1.0,
-        handler_cancellation=True,
-        max_line_size=LINE_BYTES_MAX,
-        max_field_size=HEADER_BYTES_MAX,
-    )
+    runner = web.AppRunner(application, shutdown_timeout=1.0, handler_cancellation=True)
     await runner.setup()
     try:
-        await web.TCPSite(runner, address.host, address.port, backlog=BACKLOG).start()
-        yield int(runner.addresses[0][1])
+        connect = partial(HttpConnection, cast("web.Server", runner.server))
+        server = await asyncio.get_running_loop().create_server(
+            connect, address.host, address.port, backlog=BACKLOG
+        )
+        try:
+            yield int(server.sockets[0].getsockname()[1])
+        finally:
+            await close_server(server)
     finally:
         await runner.cleanup()

@@ -19,8 +19,14 @@ TIMEOUT_S = 5.0
 TIMEOUT_S_MAX = 300.0
 LINE_BYTES_MAX = 65_536
 """Of the first line of a call. Envoy accepts 60 KiB from its client, and passes the path on."""
-HEADER_BYTES_MAX = 16_384
-"""Of one header. W3C baggage alone may have 8,192 bytes."""
+HEADER_BYTES_MAX = 65_536
+"""Of one header, for the same reason."""
+HEAD_BYTES_MAX = 262_144
+"""Of the first line and all headers together."""
+PARAMETERS_MAX = 256
+QUERY_BYTES_MAX = 26_000
+"""Of one query, before `END`. A wait may name 64 services, and each byte may be escaped."""
+PATHS = (b"/v1/wait", b"/v1/fresh")
 BACKLOG = 1_024
 """Of the listening socket. A proxy may open a connection for each request of a burst."""
 END = "path"
@@ -46,11 +52,15 @@ class HookQuery:
         Raises:
             InvalidArgument: A parameter is unknown, repeated or malformed.
         """
-        found = parse_qs(f"&{text}".partition(f"&{END}=")[0], keep_blank_values=True)
+        text = f"&{text}".partition(f"&{END}=")[0]
+        if text.count("&") > PARAMETERS_MAX or len(text) > QUERY_BYTES_MAX:
+            reason = f"has more than {PARAMETERS_MAX} parameters or {QUERY_BYTES_MAX} bytes"
+            raise InvalidArgument.for_field("query", reason)
+        found = parse_qs(text, keep_blank_values=True)
         known = ("service", "region", "timeout", *more)
         for name, values in found.items():
             if name not in known:
-                hint = suggestion(name, known) or f"; use {', '.join(known)}"
+                hint = suggestion(name[:80], known) or f"; use {', '.join(known)}"
                 raise InvalidArgument.for_field(f"{name:.80}", f"is not a parameter{hint}")
             if len(values) > 1 and name != "service":
                 raise InvalidArgument.for_field(name, "must be given only once")

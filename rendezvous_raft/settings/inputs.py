@@ -86,6 +86,8 @@ SYNONYMS = (
 )
 FILE_BYTES_MAX = 16 * 1024 * 1024
 """Far more than any settings need. A larger file was given by mistake."""
+DURATION_CHARACTERS_MAX = 200
+"""Room for every unit in words. A duration also arrives over the network, in a hook's query."""
 
 _BOOLEANS = {
     **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
@@ -183,6 +185,8 @@ def parse_seconds(text: str) -> float:
 def parse_duration(text: str, *, unit: str) -> float:
     """Reads a duration. The result, and a number without a unit, are in `unit`, such as `ms`."""
     typed = text.strip().lower()
+    if len(typed) > DURATION_CHARACTERS_MAX:
+        raise ValueError(f"a text of {len(typed)} characters is not a duration such as 5s or 1m30s")
     if re.fullmatch(rf"\+?({_NUMBER})(e[+-]?[0-9]{{1,2}})?", typed.replace("_", "")):
         return float(typed)
     parts = _DURATION_PART.findall(typed)
@@ -195,7 +199,7 @@ def parse_list(text: str) -> list[str]:
     """Reads `a, b` or `["a", "b"]`. A comma within a URL does not end it."""
     if is_quoted_list(text):
         for parse in (json.loads, lambda array: tomllib.loads(f"list = {array}")["list"]):
-            with suppress(ValueError):
+            with suppress(ValueError, RecursionError):
                 return [str(item) for item in parse(text)]
         raise ValueError('must be a list such as a,b or ["a", "b"]')
     if "," in text and (inner := _IN_BRACKETS.fullmatch(text.strip())):

@@ -19,7 +19,7 @@ _HIDDEN_NAME = (
     r"pass(?:word|wd|phrase)?|pwd|auth|secret|token|(?:access|api|secret)_?key|Properties"
 )
 _SECRET_OPTION = re.compile(rf"(?:{_HIDDEN_NAME})\s*(?:=|%3D)\s*", re.IGNORECASE)
-_NO_PORT = re.compile(r"://[^\s/:?#\[]*:(?!(?:[0-9]{0,5}|PORT)(?:[/?,]|[^\w%]*(?:\s|$)))")
+_NO_PORT = re.compile(r"://[^\s/:?#\[]*:(?!(?:[0-9]{0,5}|PORT)(?:[/?,]|[^\w%]{0,16}(?:\s|$)))")
 """A colon that no port follows. So a password follows, whose `@` is missing or escaped."""
 _SQL_DRIVER = re.compile(r"^(postgres|postgresql|mysql|mariadb)\+\w+$")
 _URL = re.compile(r"([A-Za-z][\w+.-]*)://(.*)", re.DOTALL)

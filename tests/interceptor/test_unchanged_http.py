@@ -159,6 +159,12 @@ async def test_a_client_that_half_closes_gets_its_answers(replica):
     assert replica.lines == [b"a", *[b"b"] * 40, large, b"c", b"c"]
 
 
+async def test_the_headers_of_a_request_have_a_limit_together(replica):
+    head = b"POST /insert HTTP/1.1\r\nHost: app\r\n" + b"A: %b\r\n" % (b"a" * 60_000) * 20
+    ((status, text),) = await half_closed(replica, head[: 2**20 + 1])
+    assert (status, b"headers have more than" in text, replica.lines) == (400, True, [])
+
+
 async def test_a_client_that_leaves_leaves_nothing_behind(replica, caplog):
     server, post = replica.server.node._proxy._server, b"POST /insert HTTP/1.1\r\nHost: app\r\n"
     too_large = b"Content-Length: 99999999\r\n\r\n"

@@ -18,6 +18,7 @@ from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveM
 from rendezvous_raft.server.api import answers, shard_service
 from rendezvous_raft.server.api.fields import (
     check_address,
+    check_count,
     check_given_name,
     check_name,
     check_node_name,
@@ -37,6 +38,8 @@ LEADER_TIMEOUT_S = 10.0
 """How long a backup waits for the leader to confirm how much is committed."""
 FOUNDING_TIMEOUT_S = 5.0
 """How long `InitCluster` waits until the members agree."""
+ABSENT_MAX = 1_000
+"""Names in `InitCluster`. Far more than a cluster has members."""
 BACKUP_MESSAGE_BYTES = 256 * 1024
 UNREAD_S_MAX = 60.0
 """How long a backup waits for a client that does not read. In the meantime, the node keeps the old
@@ -166,6 +169,7 @@ class AdminService:
         self, request: pb.InitClusterRequest, call: Call
     ) -> pb.InitClusterResponse:
         """Founds a cluster without the named members, or returns which ones do not answer."""
+        check_count(len(request.without), "without", count_max=ABSENT_MAX)
         absent = [NodeName(check_node_name(name, "without")) for name in request.without]
         if not absent:
             return pb.InitClusterResponse(silent=self._node.silent_founders())

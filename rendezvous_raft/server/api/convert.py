@@ -42,6 +42,7 @@ from rendezvous_raft.protocol.limits import (
 from rendezvous_raft.server.api.fields import (
     check_bytes,
     check_count,
+    check_each,
     check_given_name,
     check_id,
     check_ids,
@@ -237,13 +238,6 @@ def _regions(names: Sequence[str], parent: str) -> tuple[Region, ...]:
         LimitExceeded: there are more than a branch may have, which is a limit of the state (L3).
     """
     regions = sorted(set(names))
-    try:
-        for name in regions:
-            check_given_name(name, "regions", parent)
-    except InvalidArgument:
-        # Check again in the order of the call, so that the error has the index of the name.
-        check_names(names, f"{parent}.regions", count_max=len(names))
-        raise
     if len(regions) > _REGIONS_MAX:
         field = f"{parent}.regions"
         raise LimitExceeded(
@@ -254,6 +248,7 @@ def _regions(names: Sequence[str], parent: str) -> tuple[Region, ...]:
                 "field": field,
             },
         )
+    check_names(names, f"{parent}.regions", count_max=_REGIONS_MAX)
     return cast("tuple[Region, ...]", tuple(regions))
 
 
@@ -456,10 +451,7 @@ def page_position(token: str) -> int:
 
 def subscription_key(request: pb.SubscribeRequest) -> SubscriptionKey:
     """Converts what a subscription selects (U1, U5)."""
-    tags = dict.fromkeys(
-        check_name(tag, f"tags[{index}]") for index, tag in enumerate(request.tags)
-    )
-    check_count(len(tags), "tags", count_max=SUBSCRIPTION_TAGS_MAX)
+    tags = check_each(request.tags, "tags", check_name, count_max=SUBSCRIPTION_TAGS_MAX)
     return SubscriptionKey(
         service=Service(check_given_name(request.service, "service")),
         region=Region(check_given_name(request.region, "region")),

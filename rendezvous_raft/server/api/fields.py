@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.protocol.limits import (
+    BRANCHES_PER_CALL_MAX,
     ID_ALPHABET,
     ID_BYTES_MAX,
     NAME_BYTES_MAX,
@@ -19,7 +20,7 @@ from rendezvous_raft.protocol.limits import (
 from rendezvous_raft.settings.addresses import check_dialable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from google.protobuf.duration_pb2 import Duration
 
@@ -59,11 +60,28 @@ def check_ids(texts: Iterable[str], field: str, *, count_max: int) -> tuple[str,
     Raises:
         InvalidArgument: there are too many, or one is invalid; the error has its index.
     """
-    ids: dict[str, None] = {}
-    for index, text in enumerate(texts):
-        ids[text if is_id(text) else check_id(text, f"{field}[{index}]")] = None
-    check_count(len(ids), field, count_max=count_max)
-    return tuple(ids)
+    return check_each(texts, field, check_id, count_max=count_max)
+
+
+def check_each(
+    texts: Iterable[str], field: str, check: Callable[[str, str], str], *, count_max: int
+) -> tuple[str, ...]:
+    """Returns the texts without duplicates. Counts them first, and then checks each one once."""
+    sent = list(texts)
+    distinct = tuple(dict.fromkeys(sent))
+    check_count(len(distinct), field, count_max=count_max)
+    for text in distinct:
+        try:
+            check(text, field)
+        except InvalidArgument:
+            check(text, f"{field}[{sent.index(text)}]")
+    return distinct
+
+
+def check_batch(request: object) -> None:
+    """Refuses a call with too many branches or closes, before routing looks at each of them."""
+    for field in ("branches", "closes"):
+        check_count(len(getattr(request, field, ())), field, count_max=BRANCHES_PER_CALL_MAX)
 
 
 def check_name(text: str, field: str, parent: str = "") -> str:
@@ -103,11 +121,7 @@ def check_names(texts: Iterable[str], field: str, *, count_max: int) -> tuple[st
     Raises:
         InvalidArgument: there are too many, or one is invalid; the error has its index.
     """
-    names = dict.fromkeys(
-        check_given_name(text, f"{field}[{index}]") for index, text in enumerate(texts)
-    )
-    check_count(len(names), field, count_max=count_max)
-    return tuple(names)
+    return check_each(texts, field, check_given_name, count_max=count_max)
 
 
 def check_node_name(text: str, field: str) -> str:

@@ -20,6 +20,7 @@ from rendezvous_raft.client.relay import MAP_KEY, IdFactory, Relay
 from rendezvous_raft.errors import Draining, InvalidArgument, Unavailable
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.server.api.authorization import CALLER_KEY
+from rendezvous_raft.server.api.fields import check_batch
 
 if TYPE_CHECKING:
     from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -78,6 +79,7 @@ class Forwarder:
 
     async def unary(self, name: str, request: Any, call: Call, shard: str | None = None) -> Any:
         """Returns the response to a call. By default, the request decides the shard."""
+        check_batch(request)
         if name.startswith("Register"):
             choose_ids(name, request, call, self.router)
         shard = self._counted(request, shard)

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, cast
 from aiohttp import web
 
 from rendezvous_raft import errors
-from rendezvous_raft.protocol.hooks import BACKLOG, HEADER_BYTES_MAX, LINE_BYTES_MAX
+from rendezvous_raft.observability.http_connection import HttpConnection
+from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.access.callers import QUIET_REVIEWS
 from rendezvous_raft.server.api.http_tls import HANDSHAKES_MAX, TlsListener
@@ -48,7 +49,7 @@ class HttpPort:
     """Serves an application on a socket.
 
     Args:
-        access: knows the revoked certificates.
+        access: knows the roles and the revoked certificates.
         credentials: None: plain text.
         connection_refused: counts a connection that had to make room.
     """
@@ -60,7 +61,7 @@ class HttpPort:
         connection_refused: Callable[[], None],
     ) -> None:
         self.credentials = credentials
-        self._access = access
+        self.access = access
         self._connection_refused = connection_refused
         self._runner: web.AppRunner | None = None
         self._server: asyncio.Server | None = None
@@ -85,12 +86,8 @@ class HttpPort:
         application.middlewares.insert(0, renew)
         self._runner = web.AppRunner(
             application,
-            access_log=None,
             shutdown_timeout=1.0,
             handler_cancellation=True,  # a wait ends when its caller leaves
-            auto_decompress=False,
-            max_line_size=LINE_BYTES_MAX,
-            max_field_size=HEADER_BYTES_MAX,
         )
         await self._runner.setup()
         accept = partial(self._accept, cast("web.Server", self._runner.server))
@@ -101,7 +98,7 @@ class HttpPort:
             self._tls = TlsListener(
                 listener, self.credentials, accept, self._connection_refused, self._handshakes_max
             )
-            self._access.after_review.append(self._end_revoked_connections)
+            self.access.after_review.append(self._end_revoked_connections)
 
     @contextmanager
     def calling(self, request: web.Request) -> Generator[None]:
@@ -147,7 +144,7 @@ class HttpPort:
                 oldest.force_close()
                 transport.abort()  # or it would wait until a slow caller has read everything
                 self._connection_refused()
-        return server()
+        return HttpConnection(server)
 
     def _ending_outdated(
         self, request: web.Request, response: web.StreamResponse
@@ -164,9 +161,9 @@ class HttpPort:
         """Closes the connections of revoked certificates, unless a call gets its 403 first."""
         before, self._revoked = self._revoked, {}
         server = self._runner.server if self._runner else None
-        for connection in server.connections if server and self._access.revoked else ():
+        for connection in server.connections if server and self.access.revoked else ():
             certificate = connection.transport and certificate_of(connection.transport)
-            if certificate and self._access.is_revoked(self._access.caller(certificate)):
+            if certificate and self.access.is_revoked(self.access.caller(certificate)):
                 self._revoked[connection] = before.get(connection, 0) + 1
                 if self._revoked[connection] > QUIET_REVIEWS:
                     connection.force_close()

@@ -23,7 +23,13 @@ from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
 
 from rendezvous_raft import errors
-from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.limits import (
+    BRANCHES_PER_CALL_MAX,
+    GRPC_MESSAGE_BYTES_MAX,
+    REGIONS_PER_CALL_MAX,
+)
+from rendezvous_raft.server.access.rules import RULES
+from rendezvous_raft.server.api.fields import check_count
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.api.metadata_service import DESCRIPTOR
 from rendezvous_raft.server.api.rpcs import IDEMPOTENCY_KEY
@@ -54,7 +60,9 @@ JSON = "application/json"
 BODY_S_MAX = 30.0
 """How long a caller may take to send its body."""
 INLINE_BYTES_MAX = 4_096
-"""A larger message is converted in a thread. A megabyte would stop the event loop for seconds."""
+"""A larger message is converted in a thread. The largest would stop the event loop for 0.1 s."""
+VALUES_MAX = 16 * BRANCHES_PER_CALL_MAX + REGIONS_PER_CALL_MAX
+"""Of one body: room for the largest registration. protobuf converts each value in Python."""
 _OF_BROWSERS = ("Origin", "Sec-Fetch-Site")
 """A browser sends `Origin` with every POST, also to the page's own site. No script can drop it."""
 _OF_PROXIES = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
@@ -105,7 +113,7 @@ class JsonApi:
         """Answers a call of one of `METHODS`, with its response or with a `Failure`."""
         method, message = METHODS[request.path], None
         try:
-            with self.admitted(request) as context:
+            with self.admitted(request, method.name) as context:
                 self._refuse_web_pages(request)
                 body = await _read(request)
                 parse = partial(_parse, body, GetMessageClass(method.input_type)())
@@ -116,11 +124,13 @@ class JsonApi:
             return self.failure(error, _status(error, message), message)
 
     @contextmanager
-    def admitted(self, request: web.Request) -> Generator[HttpContext]:
-        """Yields the context of a call, unless the gRPC port would be closed to its caller.
+    def admitted(self, request: web.Request, method: str) -> Generator[HttpContext]:
+        """Yields the context of a call, unless the gRPC port would refuse its caller this method.
+
+        Reads neither the query nor the body.
 
         Raises:
-            Unauthenticated, PermissionDenied: it would be.
+            Unauthenticated, PermissionDenied: it would.
             NotReady, Draining, Overloaded: this process takes no call at present.
         """
         certificate = certificate_of(request)
@@ -136,8 +146,21 @@ class JsonApi:
             raise errors.Draining("this endpoint is shutting down; repeat the call at another one")
         if not self.is_started:
             raise errors.NotReady("this endpoint is starting; repeat the call")
+        context = HttpContext(request, certificate)
+        self._check_role(certificate, method, context.peer())
         with self._port.calling(request):
-            yield HttpContext(request, certificate)
+            yield context
+
+    def _check_role(self, certificate: bytes | None, method: str, peer: str) -> None:
+        """Refuses a caller whom the method would refuse whatever the request says."""
+        access, rule = self._port.access, RULES[DESCRIPTOR.full_name][method]
+        if access.allows(certificate, rule.permission):
+            return
+        caller, action = access.caller(certificate), f"{DESCRIPTOR.full_name}/{method}"
+        if rule.also and caller.services:  # a monitor may call it for `rendezvous doctor`
+            access.check_validity(caller, action=action, peer=peer)
+        else:
+            access.check(certificate, rule.permission, action=action, peer=peer)
 
     async def call(self, name: str, message: Message, context: HttpContext) -> Any:
         """Returns the response of a method. Raises `RendezvousError`."""
@@ -240,9 +263,38 @@ def _parse(body: bytes, message: Message) -> Message:
     if not body.lstrip().startswith(b"{"):  # protobuf would take `[]` for an empty message
         raise errors.InvalidArgument.for_field("body", "must be a JSON object, at least {}")
     try:
-        return json_format.Parse(body.decode(), message)
-    except (json_format.ParseError, ValueError, TypeError, RecursionError) as error:
-        raise errors.InvalidArgument.for_field("body", " ".join(str(error).split())) from None
+        return json_format.ParseDict(_load(body.decode()), message)
+    except errors.RendezvousError:
+        raise
+    except Exception as error:  # noqa: BLE001  protobuf raises many classes for wrong types
+        reason = " ".join(f"{error!s:.1000}".split())
+        raise errors.InvalidArgument.for_field("body", reason) from None
+
+
+def _load(text: str) -> Any:
+    """Returns the value of a JSON text. Stops as soon as it has more parts than any valid call."""
+    count = 0
+
+    def checked(pairs: list[tuple[str, object]]) -> dict[str, object]:
+        nonlocal count
+        count += 1 + len(pairs)
+        fields: dict[str, object] = {}
+        for name, value in pairs[:VALUES_MAX]:
+            if name in fields:
+                raise ValueError(f"has the duplicate key {name!r}")
+            fields[name] = value
+            if isinstance(value, list) and value:
+                count += len(value)
+                if isinstance(value[0], dict):
+                    check_count(len(value), name[:80], count_max=BRANCHES_PER_CALL_MAX)
+        if count > VALUES_MAX:
+            raise ValueError(
+                f"has more than {VALUES_MAX} values; one call takes at most {BRANCHES_PER_CALL_MAX}"
+                f" branches or closes, and {REGIONS_PER_CALL_MAX} regions"
+            )
+        return fields
+
+    return json.loads(text, object_pairs_hook=checked)
 
 
 def _status(error: errors.RendezvousError, request: Message | None) -> int:

@@ -21,8 +21,10 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client.relay import ANY, OneRound, Router, shard_named_by
 from rendezvous_raft.errors import InvalidArgument, RendezvousError, Unavailable
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX
 from rendezvous_raft.protocol.shard_map import HOME, ShardMap, is_generated
 from rendezvous_raft.server.api.authorization import SENDER_KEY
+from rendezvous_raft.server.api.fields import check_batch
 from rendezvous_raft.server.api.forwarding import (
     MAP_TIMEOUT_S,
     Forwarder,
@@ -106,6 +108,8 @@ class Routing:
 
     def is_own(self, request: Any) -> bool:
         """Returns whether an item of `Execute` needs no routing."""
+        if len(getattr(request, "closes", ())) > BRANCHES_PER_CALL_MAX:
+            return True  # every shard refuses it
         is_complete = getattr(request, "request_id", None) != ""
         return is_complete and self._serves(shard_named_by(request))
 
@@ -115,6 +119,7 @@ class Routing:
             await self._forwarder.close()
 
     async def _route(self, name: str, request: Any, call: Call, *, is_item: bool) -> Any:
+        check_batch(request)
         if name.startswith("Register") and not request.request_id:
             choose_ids(name, request, call, self._others().router)
         shard = shard_named_by(request)

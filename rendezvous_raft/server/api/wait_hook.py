@@ -50,13 +50,14 @@ class WaitHook:
 
     async def serve(self, request: web.Request) -> web.Response:
         """Answers with the statuses of `protocol/hooks.py`. The method of the call is ignored."""
-        status = 400
+        status = 503
         try:
-            query = HookQuery.parse(request.rel_url.raw_query_string, more=["on_missing"])
-            check_names(query.services, "service", count_max=SCOPE_SERVICES_MAX)
-            check_name(query.region, "region")
-            status = 503
-            with self._api.admitted(request) as caller:
+            with self._api.admitted(request, "WaitRequest") as caller:
+                status = 400
+                query = HookQuery.parse(request.rel_url.raw_query_string, more=["on_missing"])
+                check_names(query.services, "service", count_max=SCOPE_SERVICES_MAX)
+                check_name(query.region, "region")
+                status = 503
                 result = await self._decide(request, query, caller)
         except errors.RendezvousError as error:
             self._count(error.details.get("evidence", error.code))

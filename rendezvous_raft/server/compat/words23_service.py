@@ -60,6 +60,8 @@ NO_DATASTORES = "Invalid datastores arguments"
 TAG_FIELD = pb.WaitRequestMessage.TAG_FIELD_NUMBER
 VARINT = 0
 """The wire type of numbers."""
+_OLDER_WAIT_BYTES_MAX = 16_384
+"""Far more than a wait of an older client has. Each unknown field becomes a Python object."""
 _REGIONS_MAX = StateLimits().regions_per_branch_max
 HIGH_KEY = "rendezvous-revision-high"
 LOW_KEY = "rendezvous-revision-low"
@@ -159,10 +161,10 @@ class Words23Service:
         The branches of `datastores` share the same regions; each item of `branches` names its own.
         """
         count = len(request.datastores) + len(request.branches)
+        check_count(count, "datastores", count_max=BRANCHES_PER_CALL_MAX)
         has_regions = all(branching.regions for branching in request.branches)
         if not count or not has_regions or (request.datastores and not request.regions):
             raise refusals.invalid(NO_DATASTORES)
-        check_count(count, "datastores", count_max=BRANCHES_PER_CALL_MAX)
         branches = []
         if request.datastores:
             regions = _regions(request.regions)
@@ -387,9 +389,13 @@ def parse_datastores(raw: bytes) -> pb.RegisterBranchesDatastoresMessage:
         older = pb.UntaggedDatastoresMessage.FromString(raw)
     except DecodeError:
         return pb.RegisterBranchesDatastoresMessage.FromString(raw)
+    if len(older.branches) > BRANCHES_PER_CALL_MAX:
+        del older.branches[BRANCHES_PER_CALL_MAX + 1 :]  # enough for the method to refuse the call
     # Tags and tagged branches can parse by chance, but then as nothing or as unknown fields.
-    unknown = [UnknownFieldSet(part) for part in (older.context, *older.branches)]
-    if any(map(len, unknown)) or not all(branch.ByteSize() for branch in older.branches):
+    size_bytes = older.ByteSize()
+    for part in (older.context, *older.branches):
+        part.DiscardUnknownFields()
+    if older.ByteSize() < size_bytes or not all(branch.ByteSize() for branch in older.branches):
         return pb.RegisterBranchesDatastoresMessage.FromString(raw)
     return pb.RegisterBranchesDatastoresMessage(
         rid=older.rid,
@@ -407,6 +413,8 @@ def timeout_of_older_stub(request: pb.WaitRequestMessage) -> int:
 
     That field was a number, so the parser does not know what to do with it, and keeps it.
     """
+    if request.ByteSize() > _OLDER_WAIT_BYTES_MAX:
+        return 0
     unknown = UnknownFieldSet(request)
     for field in (unknown[position] for position in range(len(unknown))):
         if field.field_number == TAG_FIELD and field.wire_type == VARINT:

@@ -319,3 +319,14 @@ async def test_a_plain_http_port_beside_tls_takes_no_call(secured, process):
     found = await refusals(secured, "plain", server, routes)
     assert found == dict.fromkeys(routes, "unauthenticated")
     assert is_open(secured)
+
+
+@pytest.mark.parametrize("caller", ["nobody", "roleless", "revoked"])
+async def test_http_refuses_a_caller_before_it_reads_the_input(secured, caller):
+    server, routes = await http_port(secured, "node")
+    secured.issue("revoked")
+    await secured.revoke("revoked")
+    http = await secured.http(caller, server)
+    for route in routes:
+        async with http.post(f"{route}?timeout=never", json=["no object"]) as response:
+            assert (await response.json())["code"] in {"permission", "unauthenticated"}, route

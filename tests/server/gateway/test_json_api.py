@@ -83,6 +83,8 @@ async def test_bad_input_names_its_cause(process):
         ("RegisterRequest", {"requestId": "a b"}, 400, "request_id"),
         ("RegisterRequest", {"requestId": "a" * 2**20}, 413, "1048576 bytes"),
         ("RegisterBranches", {"branches": [BRANCH] * 1_001}, 400, "at most 1000"),
+        ("RegisterBranches", {"branches": [{}] * 200_000}, 400, "at most 1000"),
+        ("RegisterRequest", b'{"requestId": "a", "requestId": "b"}', 400, "duplicate"),
         ("WaitRequest", {"requestId": "r", "timeout": 5}, 400, "timeout"),
         ("WaitRequest", {"requestId": "r", "timeout": "-1s"}, 400, "negative"),
         ("RegisterBranch", other, 409, "b"),
@@ -91,6 +93,19 @@ async def test_bad_input_names_its_cause(process):
         found, failure = await post(process, method, body)
         assert (found, failure["definite"], failure["retryable"]) == (status, True, False), cause
         assert cause in failure["message"]
+
+
+async def test_the_largest_registration_passes(world):
+    full = BRANCH | {
+        "tag": "t",
+        "zone": "z",
+        "parentBranchId": "",
+        "locator": "",
+        "monitored": True,
+    }
+    full["regions"] = [*"abcdefghijklmnop"]
+    body = {"branches": [full | {"branchId": f"b{number}"} for number in range(1_000)]}
+    assert (await post(await world.node(), "RegisterBranches", body))[0] == 200
 
 
 async def test_a_revision_that_never_comes_is_no_fault_of_the_node(world):
@@ -144,10 +159,13 @@ async def test_other_machines_need_a_setting(world, settings):
 
     request = make_mocked_request("POST", "/v1/RegisterRequest", transport=Transport())
     closed = await world.node(**settings)
-    with pytest.raises(PermissionDenied, match="insecure_http"), closed.http.api.admitted(request):
+    with (
+        pytest.raises(PermissionDenied, match="insecure_http"),
+        closed.http.api.admitted(request, "RegisterRequest"),
+    ):
         pass
     opened = await world.node(insecure=True, insecure_http=True)
-    with opened.http.api.admitted(request) as context:
+    with opened.http.api.admitted(request, "RegisterRequest") as context:
         assert context.peer() == "http:192.0.2.2:1"
     assert (await post(opened, "RegisterRequest", {}, Host="rendezvous.svc"))[0] == 200
     assert (await post(opened, "RegisterRequest", {}, Origin="http://rendezvous.svc"))[0] == 403
