@@ -135,7 +135,8 @@ NODES_DOWN = (
     "count("
     "max by (cluster, node)"
     ' (label_replace(rendezvous_raft_peer_connected{}, "node", "$1", "peer", "(.+)"))'
-    ' == 0 or max by (cluster, node) (up{job="rendezvous", role="node"}) == 0)'
+    " == 0 or max by (cluster, node) (rendezvous_raft_cut_off{}) == 1"
+    ' or max by (cluster, node) (up{job="rendezvous", role="node"}) == 0)'
 )
 
 WAIT_DURATION = Panel(
@@ -466,7 +467,10 @@ RAFT = Dashboard(
             "s",
             "Each write waits for the disks of a majority. A good disk needs 1 to 10 ms. If only"
             " one node is slow, move the leader away from it.",
-            durations("wal_sync_duration_seconds", "node"),
+            {
+                **durations("wal_sync_duration_seconds", "node"),
+                "{{node}} unfinished": "max by (node) (rendezvous_wal_pending_sync_seconds{})",
+            },
         ),
         STALLS,
         UNAPPLIED,

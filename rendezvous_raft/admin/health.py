@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rendezvous_raft.admin.failures import reason_at
 from rendezvous_raft.admin.members import (
-    ASK_TIMEOUT_S,
     MemberAnswer,
     ask_as_allowed,
+    ask_members,
     ask_shards,
 )
 from rendezvous_raft.admin.target import Target
@@ -21,13 +21,17 @@ from rendezvous_raft.tls.protection import cluster_warnings
 
 DIGEST_ATTEMPTS_MAX = 5
 """Attempts to get the digests of all members at the same revision while writes continue."""
+DIGEST_TIMEOUT_S = 3_600.0
+"""A state with the most requests that are allowed takes several minutes."""
+DIGEST_WATCH_S = 10.0
+"""How often a member must show that it still answers while it computes its digest."""
 POLL_INTERVAL_S = 0.5
 """Pause between two checks of the health."""
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The answers of the members, and the warnings about their security."""
+    """The answers of the members, and the warnings about their security and their disks."""
 
     shards: Sequence[str]
     """The shard of each answer. A single cluster has the name ""."""
@@ -58,20 +62,23 @@ async def check_health(
             if local
             else await ask_shards(target)
         )
-        health = Health(shards, answers, _security_warnings(shards, answers))
+        health = Health(shards, answers, _warnings(shards, answers))
         if health.passes(strict=strict) or time.monotonic() >= end_s:
             return health
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _security_warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:
+def _warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:
     """Returns the warnings about the members that answer. Two shards may use the same names."""
     nodes = {
-        f"{shard}/{answer.name}".removeprefix("/"): answer.status.security
+        f"{shard}/{answer.name}".removeprefix("/"): answer.status
         for shard, answer in zip(shards, answers, strict=True)
         if answer.status
     }
-    return cluster_warnings(nodes, time.time())
+    return [
+        *cluster_warnings({name: one.security for name, one in nodes.items()}, time.time()),
+        *(f"{name}: {text}" for name, one in nodes.items() for text in one.disk_warnings),
+    ]
 
 
 def flatten(shards: Mapping[str, Sequence[MemberAnswer]]) -> tuple[list[str], list[MemberAnswer]]:
@@ -88,6 +95,8 @@ class MemberDigest:
     result: DigestResult | None
     problem: str
     is_up: bool = True
+    has_diverged: bool = False
+    """Whether its status shows a difference, so that no digest is needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +107,9 @@ class Digests:
 
     @property
     def have_diverged(self) -> bool:
-        """Whether two members have different states at the same revision."""
+        """Whether a status shows a difference, or two digests of the same revision do."""
+        if any(one.has_diverged for one in self.members):
+            return True
         states = {(one.result.revision, one.result.digest) for one in self.members if one.result}
         return len(states) > len({revision for revision, _ in states})
 
@@ -109,36 +120,77 @@ class Digests:
         return len(revisions) == 1 and None not in revisions
 
 
-async def ask_digests(target: Target) -> Digests:
-    """Returns the digest of every member, if possible all at the same revision."""
+async def ask_digests(target: Target, *, timeout_s: float = DIGEST_TIMEOUT_S) -> Digests:
+    """Returns the digest of every member, if possible all at the same revision.
+
+    Each member has `timeout_s` for one digest.
+    """
     found: list[MemberDigest] = []
     for _ in range(DIGEST_ATTEMPTS_MAX):
         answers = await ask_as_allowed(target)
-        known = [answer.status for answer in answers if answer.status]
-        newest = max(known, key=lambda status: status.revision, default=None)
-        found = await asyncio.gather(*(_digest(target, answer, newest) for answer in answers))
-        revisions = {entry.result.revision for entry in found if entry.result}
-        if len(revisions) <= 1:
+        ready = [answer.status for answer in answers if answer.status and answer.status.ready]
+        found = await asyncio.gather(*(_digest(target, one, ready, timeout_s) for one in answers))
+        revisions = {entry.result.revision for entry in found if entry.result and not entry.problem}
+        if len(revisions) <= 1 or Digests(found).have_diverged:
             break
     return Digests(found)
 
 
 async def _digest(
-    target: Target, answer: MemberAnswer, newest: ClusterDescription | None
+    target: Target, answer: MemberAnswer, ready: Sequence[ClusterDescription], timeout_s: float
 ) -> MemberDigest:
-    """Returns the digest of a member, at the revision of the newest one or later."""
-    name = answer.name or answer.address
-    if answer.status is None or newest is None:
+    """Returns the digest of a member. A ready one first catches up with the other ready ones."""
+    name, status = answer.name or answer.address, answer.status
+    if status is None:
         return MemberDigest(name, None, answer.problem, is_up=False)
+    if difference := status.diverged or _other_history(status, ready):
+        return MemberDigest(name, None, f"diverged: {difference}", has_diverged=True)
+    newest = max(ready, key=lambda one: one.revision, default=status)
+    revision = newest.revision if status.ready else 0
     try:
         async with target.connect(answer.address) as client:
-            result = await client.digest(
-                min_revision=newest.revision,
-                cluster_identity=newest.cluster_identity,
-                timeout=ASK_TIMEOUT_S,
+            call = asyncio.ensure_future(
+                client.digest(
+                    min_revision=revision,
+                    cluster_identity=newest.cluster_identity,
+                    timeout=timeout_s,
+                )
             )
+            if problem := await _watch(call, replace(target, endpoints=answer.address), revision):
+                return MemberDigest(name, None, problem)
+            return MemberDigest(name, call.result(), answer.problem)
     except InvalidArgument:
         raise  # the endpoint is a gateway
     except RendezvousError as error:
         return MemberDigest(name, None, reason_at(answer.address, error))
-    return MemberDigest(name, result, "")
+
+
+def _other_history(own: ClusterDescription, ready: Sequence[ClusterDescription]) -> str:
+    """Finds a member that has got more commands from no more log entries, or the reverse.
+
+    Such members never meet at one revision. Members of older releases do not notice that.
+    """
+    for other in ready if own.ready else ():
+        entries, commands = own.applied_index - other.applied_index, own.revision - other.revision
+        if commands and entries * commands <= 0 and own.cluster_identity == other.cluster_identity:
+            return (
+                f"it has revision {own.revision} at log index {own.applied_index}, but {other.name}"
+                f" has revision {other.revision} at index {other.applied_index}"
+            )
+    return ""
+
+
+async def _watch(call: asyncio.Future[DigestResult], member: Target, revision: int) -> str:
+    """Blocks until the call ends. Cancels it and returns the cause if the member fails meanwhile.
+
+    The client would otherwise retry for the whole, long timeout.
+    """
+    try:
+        while not (await asyncio.wait([call], timeout=DIGEST_WATCH_S))[0]:
+            (answer,) = await ask_members(member, only_first=True, timeout_s=DIGEST_WATCH_S)
+            if answer.status is None or answer.status.revision < revision:
+                return answer.problem or f"it does not reach revision {revision}"
+        return ""
+    finally:
+        call.cancel()
+        await asyncio.wait([call])

@@ -47,6 +47,8 @@ class MemberAnswer:
     """The member from whose list the address comes. Empty: it comes from `--endpoints`."""
     refusal: RendezvousError | None = None
     """Why it does not serve the certificate of this command."""
+    unheard: str = ""
+    """Why the leader does not count it for a quorum. The member itself may not know."""
 
     @property
     def problem(self) -> str:
@@ -57,7 +59,7 @@ class MemberAnswer:
             source = f"the member list of {self.listed_by}" if self.listed_by else "--endpoints"
             return f"not reachable at {self.address} (from {source}): {self.reason}"
         if self.status.ready:
-            return ""
+            return self.unheard
         return "; ".join(self.status.failed_checks) or (
             f"version {self.status.version} does not say whether it is ready; see its /readyz"
         )
@@ -103,6 +105,7 @@ async def ask_members(
             answers = _without_old_addresses(answers, newest)
             break
         answers += await asyncio.gather(*further)
+    answers = _with_leaders_view(answers)
     return tuple(sorted(answers, key=lambda answer: (answer.name or "~", answer.address)))
 
 
@@ -185,6 +188,23 @@ def _without_old_addresses(
         elif answer.status is not None or not answer.listed_by:
             kept.append(answer)
     return kept
+
+
+def _with_leaders_view(answers: list[MemberAnswer]) -> list[MemberAnswer]:
+    """Marks the members that the leader does not hear, unless that leader is in trouble itself."""
+    leader = leader_of(tuple(answers))
+    if leader is None or leader.status is None or not leader.status.ready:
+        return answers
+    if any(
+        one.status and one.status.ready and one.status.term > leader.status.term for one in answers
+    ):
+        return answers
+    unheard = {
+        one.name: f"the leader {leader.name} does not hear it: {one.problem or 'not connected'}"
+        for one in leader.status.members
+        if one.problem or not one.connected
+    }
+    return [replace(answer, unheard=unheard.get(answer.name, "")) for answer in answers]
 
 
 async def _ask(

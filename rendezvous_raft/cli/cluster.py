@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import click
 
 from rendezvous_raft.admin import membership
-from rendezvous_raft.admin.health import ask_digests, check_health, flatten
+from rendezvous_raft.admin.health import DIGEST_TIMEOUT_S, ask_digests, check_health, flatten
 from rendezvous_raft.admin.members import (
     MemberAnswer,
     ask_shards,
@@ -88,8 +88,9 @@ def health(ctx: click.Context, /, *, local: bool, wait: float, strict: bool) -> 
     """Check that every member can serve clients, and show why one cannot.
 
     Runs the checks of /readyz on the nodes of --endpoints and on all members that they name, in all
-    shards. Warns of members whose security differs, and of certificates of members, gateways and
-    monitors that expire within 14 days.
+    shards. A member that the leader does not hear is unhealthy too. Warns of failing disks, of
+    members whose security differs, and of certificates of members, gateways and monitors that
+    expire within 14 days.
 
     Exit status 0: all are healthy. 1: at least one is not, or does not answer. 3: none answers.
     """
@@ -282,18 +283,25 @@ def members(ctx: click.Context, /, *, wide: bool) -> None:
 
 
 @cluster.command(epilog=examples("rendezvous cluster digest"))
+@click.option(
+    "--timeout",
+    type=DURATION,
+    default=DIGEST_TIMEOUT_S,
+    metavar="DURATION",
+    help="Time that a member may take for its digest.  [default: 1h]",
+)
 @shared_options
 @click.pass_context
-def digest(ctx: click.Context) -> None:
+def digest(ctx: click.Context, /, *, timeout: float) -> None:
     """Check that all members have the same state.
 
     Compares a digest of each member's state. Members at the same revision must have the same
-    digest.
+    digest. A member needs one to two seconds per 100,000 requests, and serves meanwhile.
 
     Exit status 0: all members have the same state. 1: they differ, or could not all be compared.
     """
     session = session_of(ctx)
-    digests = run(session, lambda: ask_digests(session), writes=False)
+    digests = run(session, lambda: ask_digests(session, timeout_s=timeout), writes=False)
     found, diverged, compared = digests.members, digests.have_diverged, digests.are_all_compared
     if not any(entry.is_up for entry in found):
         raise _no_node(session)
@@ -325,16 +333,15 @@ def digest(ctx: click.Context) -> None:
     if diverged:
         raise fail(
             session,
-            "members at the same revision have different states",
-            next_step="stop the member that differs from the majority, and keep its data directory."
-            " If another member has started from a copy of its disk, that directory may be the only"
-            " one with some acknowledged writes. Otherwise report this error",
+            "the members have different states",
+            next_step="keep all data directories: a member that differs may be the only one with"
+            ' some acknowledged writes. Follow "A member has diverged" in deploy/README.md',
             exit_code=ExitCode.FAILED,
         )
     if not compared:
-        silent = ", ".join(entry.name for entry in found if not entry.result)
+        silent = ", ".join(entry.name for entry in found if entry.problem)
         session.note(
-            f"not compared: {silent}; run the command again when all members answer"
+            f"not compared: {silent}; run the command again when all members are healthy"
             if silent
             else "not all members were compared at the same revision; run the command again when"
             " there are fewer writes"

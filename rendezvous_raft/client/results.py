@@ -445,6 +445,10 @@ class ClusterDescription:
     """What is wrong with these regions, and why the leader is not in a better one."""
     security: SecurityStatus | None = None
     """How the node is protected, and when certificates expire. None: the node does not say."""
+    diverged: str = ""
+    """How the node's history or state differs from the cluster's. Empty: no difference is known."""
+    disk_warnings: tuple[str, ...] = ()
+    """Signs of a failing disk, which do not keep the node from serving."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -232,6 +232,7 @@ class NodeMetrics:
         self._services = LabelCap(names_max)
         self._regions = LabelCap(names_max)
         self._gauges = NodeGauges(registry, services=self._services, regions=self._regions)
+        self._faults = _FaultMetrics(registry)
         self._proposals = ByLabel(
             registry.counter("raft_proposals", "Proposals by outcome.", ["outcome"])
         )
@@ -332,6 +333,7 @@ class NodeMetrics:
     def refresh(self, *, status: ClusterStatus, statistics: NodeStatistics) -> None:
         """Updates the gauges. Called for each scrape."""
         self._gauges.refresh_engine(status)
+        self._faults.refresh(status)
         self._gauges.refresh_node(statistics)
 
 
@@ -371,7 +373,11 @@ class NodeGauges:
         self._applied = gauge("raft_applied_index", "Highest log index that this node has applied.")
         self._entries = gauge("raft_log_entries", "Entries in the log.")
         self._log_size = gauge("wal_size_bytes", "Size of the log on disk.")
-        self._peers = gauge("raft_peer_connected", "1 if the peer is connected, else 0.", ["peer"])
+        self._peers = gauge(
+            "raft_peer_connected",
+            "1 if the peer is connected, and answers if this node leads.",
+            ["peer"],
+        )
         self._voters = gauge("raft_voters", "Members that vote.")
         self._connected_voters = gauge(
             "raft_connected_voters", "Voters that are connected to this node, including itself."
@@ -426,11 +432,12 @@ class NodeGauges:
         self._revision.set(status.revision)
         voters = [member for member in status.members if member.standing is Standing.VOTER]
         self._voters.set(len(voters))
-        self._connected_voters.set(sum(member.connected for member in voters))
+        heard = {one.name for one in status.members if one.connected and one.silent_s is None}
+        self._connected_voters.set(sum(member.name in heard for member in voters))
         self._peers.clear()  # forget members that were removed
         for member in status.members:
             if member.name != status.name:
-                self._peers.labels(member.name).set(member.connected)
+                self._peers.labels(member.name).set(member.name in heard)
 
     def refresh_node(self, statistics: NodeStatistics) -> None:
         """Updates the gauges about requests, waits and subscriptions."""
@@ -453,6 +460,38 @@ class NodeGauges:
             ((self._services.label(service), self._regions.label(region)), count)
             for (service, region, _group), count in statistics.group_members.items()
         )
+
+
+class _FaultMetrics:
+    """The faults of a member that keeps running, copied from its status."""
+
+    def __init__(self, registry: MetricsRegistry) -> None:
+        gauge, counter = registry.gauge, registry.counter
+        self._cut_off = gauge("raft_cut_off", "1 if this node cannot keep up with a majority.")
+        self._diverged = gauge("raft_diverged", "1 if this node's data differs from the cluster's.")
+        self._peers = gauge("raft_peer_diverged", "1 if the peer says that it differs.", ["peer"])
+        self._pending = gauge(
+            "wal_pending_sync_seconds", "Age of the oldest change that is not on disk yet."
+        )
+        self._counters = (
+            counter("raft_damaged_snapshots", "Damaged snapshot files that this node has found."),
+            counter("raft_slow_disk_handovers", "Leaderships given up because of a slow disk."),
+            counter("raft_state_checks", "Comparisons of the members' states that this node led."),
+        )
+        self._counted = (0, 0, 0)
+
+    def refresh(self, status: ClusterStatus) -> None:
+        self._cut_off.set(status.cut_off is not None)
+        self._diverged.set(status.diverged is not None)
+        self._pending.set(status.pending_sync_s)
+        self._peers.clear()
+        for member in status.members:
+            if member.name != status.name:
+                self._peers.labels(member.name).set(member.diverged is not None)
+        counts = (status.damaged_snapshots, status.slow_disk_handovers, status.state_checks)
+        for counter, count, counted in zip(self._counters, counts, self._counted, strict=True):
+            counter.inc(max(0, count - counted))
+        self._counted = counts
 
 
 class SecurityMetrics:

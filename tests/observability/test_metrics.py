@@ -189,6 +189,20 @@ def test_only_voters_count_for_the_majority(registry: MetricsRegistry) -> None:
     assert (seen.value("raft_connected_voters"), seen.value("raft_voters")) == (1, 2)
 
 
+def test_members_that_half_work_show(registry: MetricsRegistry) -> None:
+    own, connected, down = STATUS.members
+    members = (own, replace(connected, silent_s=4.0), replace(down, diverged="at 7"))
+    status = replace(STATUS, members=members, cut_off="disk", pending_sync_s=3, damaged_snapshots=2)
+    metrics = NodeMetrics(registry, names_max=2)
+    for _ in range(2):
+        metrics.refresh(status=status, statistics=STATISTICS)
+    seen = Exposition(registry).value
+    assert (seen("raft_peer_connected", peer="n2"), seen("raft_connected_voters")) == (0, 1)
+    assert (seen("raft_peer_diverged", peer="n3"), seen("raft_diverged")) == (1, 0)
+    assert (seen("raft_cut_off"), seen("wal_pending_sync_seconds")) == (1, 3)
+    assert seen("raft_damaged_snapshots_total") == 2
+
+
 def test_gauges_show_the_current_values(registry: MetricsRegistry) -> None:
     metrics = NodeMetrics(registry, names_max=2)
     metrics.refresh(status=STATUS, statistics=STATISTICS)

@@ -126,6 +126,14 @@ def test_a_node_whose_certificate_has_expired_does_not_report_others_as_down(che
     assert (home["health"], other["health"], other["members"][0]["health"]) == (health,) * 3
 
 
+def test_a_failing_disk_and_a_stopped_diverged_member_stay_visible() -> None:
+    listed = [{"name": "n2", "health": "down", "diverged": "at 7"}]
+    leader = view_of("n1", members=listed, disk_warnings=["damaged"])
+    stopped = merging.Answer("n2", "eu", "n2", error=errors.Unreachable("refused"))
+    members = merged([leader, stopped])["shards"][0]["members"]
+    assert [one["warnings"] for one in members] == [["damaged"], ["it has diverged: at 7"]]
+
+
 def test_a_revoked_node_does_not_report_the_members_that_refuse_it_as_down() -> None:
     own = view_of("n3", not_ready=["raft: no leader"], members=[{"name": "n1", "health": "down"}])
     refusing = merging.Answer("n1", "eu", "n1", error=errors.Unauthenticated("n3 is revoked"))

@@ -14,9 +14,10 @@ from front_end import FrontEnd, failure_of
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from scripted_node import ScriptedNode
 
+from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin_pb
 from rendezvous_raft.cli.app import app
 from rendezvous_raft.server.api.drain import DrainSignal
-from rendezvous_raft.server.api.health import HealthChecks, HealthService
+from rendezvous_raft.server.api.health import AFTER_DIVERGENCE, HealthChecks, HealthService
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -68,6 +69,11 @@ def test_a_sound_node_is_ready(node: ScriptedNode) -> None:
             {"leader_commit_index": 53, "catching_up": True},
             "[-]apply_lag 3 entries, catching up with the leader",
         ),
+        ({"cut_off": "the disk hangs"}, "[-]raft the disk hangs"),
+        (
+            {"halted": "x", "cut_off": "x", "diverged": "at 7"},
+            f"[-]halted this member has diverged: at 7; {AFTER_DIVERGENCE}",
+        ),
         ({"halted": "unknown command v3"}, "[-]halted unknown command v3"),
         ({"read_only": "disk full"}, "[-]disk disk full"),
     ],
@@ -80,6 +86,22 @@ def test_what_is_wrong_is_named(node: ScriptedNode, change: dict[str, object], l
     assert str(report).splitlines()[-1] == "failed"
     name = line.removeprefix("[-]").split()[0]
     assert checks_of(node).ready(exclude=[name]).ok
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"pending_sync_s": 2.0}, "waited 2 s"),
+        ({"damaged_snapshot": "offset 9", "damaged_snapshots": 1}, "offset 9"),
+        ({"damaged_snapshots": 1}, "replaced a damaged snapshot"),
+        ({"slow_disk_handovers": 1}, "leadership"),
+    ],
+)
+async def test_a_failing_disk_is_a_warning_while_the_node_serves(front, change, text) -> None:
+    front.node.cluster_status = replace(front.node.cluster_status, **change)
+    status = await front.admin.GetClusterStatus(admin_pb.GetClusterStatusRequest())
+    (warning,) = status.disk_warnings
+    assert (status.ready, text in warning) == (True, True)
 
 
 def test_a_lag_at_its_limit_is_fine(node: ScriptedNode) -> None:

@@ -74,6 +74,18 @@ def test_a_new_node_logs_each_reason_why_it_waits_once(node: ScriptedNode) -> No
     assert events(timer) == ["member_of_cluster"]
 
 
+def test_each_half_failure_is_logged_once(node: ScriptedNode) -> None:
+    timer = timer_of(node)
+    for change, logged in [
+        ({"cut_off": "the disk hangs"}, ["node_cut_off"]),
+        ({"damaged_snapshots": 1}, ["snapshot_damaged"]),
+        ({"slow_disk_handovers": 1}, ["slow_disk_handover"]),
+        ({"halted": "at 7", "diverged": "at 7"}, ["engine_halted", "member_diverged"]),
+    ]:
+        node.cluster_status = replace(node.cluster_status, **change)
+        assert events(timer) == logged
+
+
 def test_a_full_disk_comes_and_goes(node: ScriptedNode) -> None:
     timer = timer_of(node)
     status = node.cluster_status

@@ -47,17 +47,38 @@ groups:
           summary: Only {{ $value }} voters of cluster {{ $labels.cluster }} are up, no majority.
           runbook_url: docs/alerts.md#rendezvousinsufficientmembers
 
+      # The peers report it too, for a Prometheus that does not see the member itself.
+      - alert: RendezvousMemberDiverged
+        expr: |
+          max by (cluster, node) (
+            rendezvous_raft_diverged
+            or label_replace(
+              max by (cluster, peer) (rendezvous_raft_peer_diverged), "node", "$1", "peer", "(.+)"
+            )
+          ) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The data of {{ $labels.node }} differs from cluster {{ $labels.cluster }}.
+          runbook_url: docs/alerts.md#rendezvousmemberdiverged
+
+      # A member that the leader does not hear counts for no quorum, even if others reach it.
       - alert: RendezvousMembersDown
         expr: |
           max by (cluster, node) (
             label_replace(rendezvous_raft_peer_connected, "node", "$1", "peer", "(.+)")
           ) == 0
+          or max by (cluster, node) (label_replace(
+            max by (cluster, peer) (
+              rendezvous_raft_peer_connected and on (cluster, node) rendezvous_raft_is_leader == 1
+            ), "node", "$1", "peer", "(.+)"
+          )) == 0
+          or max by (cluster, node) (rendezvous_raft_cut_off) == 1
           or max by (cluster, node) (rendezvous_raft_halted) == 1
           or max by (cluster, node) (up{job="rendezvous", role="node"}) == 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down or has halted.
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down or cut off.
           runbook_url: docs/alerts.md#rendezvousmembersdown
 
       # One change counts twice: a node loses its leader, and then learns of a new one.
@@ -134,6 +155,25 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} rejects writes. Its disk is probably full.
           runbook_url: docs/alerts.md#rendezvousdiskreadonly
+
+      # A sync that never ends is missing from the histogram of RendezvousSyncSlow.
+      - alert: RendezvousDiskStalled
+        expr: |
+          avg_over_time(rendezvous_wal_pending_sync_seconds[1m]) > 1
+          or increase(rendezvous_raft_slow_disk_handovers_total[1h]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of node {{ $labels.node }} hangs, or was too slow for a leader.
+          runbook_url: docs/alerts.md#rendezvousdiskstalled
+
+      # The node repairs the file, but not the disk. So the alert stays until a restart.
+      - alert: RendezvousSnapshotDamaged
+        expr: rendezvous_raft_damaged_snapshots_total > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} has found a damaged snapshot on its disk.
+          runbook_url: docs/alerts.md#rendezvoussnapshotdamaged
 
       - alert: RendezvousApplyLagging
         expr: rendezvous_raft_commit_index - rendezvous_raft_applied_index > 5000

@@ -70,7 +70,7 @@ def rpcs(
         shards["GetShardMap"] = Rpc(_no_shards, call_s)
     return {
         "GetClusterStatus": Rpc(service.get_cluster_status, call_s),
-        "GetDigest": Rpc(service.get_digest, call_s),
+        "GetDigest": Rpc(service.get_digest, math.inf),
         "TakeSnapshot": Rpc(service.take_snapshot, call_s),
         "SaveSnapshot": Rpc(service.save_snapshot, math.inf),
         "TransferLeadership": Rpc(service.transfer_leadership, call_s),
@@ -117,11 +117,17 @@ class AdminService:
         )
 
     async def get_digest(self, request: pb.GetDigestRequest, call: Call) -> pb.GetDigestResponse:
-        """Returns the digest of the state, at the requested revision or a later one."""
-        revision, digest = await self._node.digest(
-            Revision(request.min_revision),
-            deadline_s=call.deadline_s,
-            cluster_identity=request.cluster_identity,
+        """Returns the digest of the state, at the requested revision or a later one.
+
+        A large state takes minutes, so only the wait for the revision has the usual time limit.
+        """
+        node, wanted = self._node, Revision(request.min_revision)
+        is_own = request.cluster_identity in {0, node.cluster_identity}
+        if (is_own or not node.cluster_identity) and node.status().revision < wanted:
+            limit_s = node.clock.monotonic_s() + node.limits.call_timeout_ms_max / 1000
+            await node.replicator.wait_applied(wanted, deadline_s=min(call.deadline_s, limit_s))
+        revision, digest = await node.digest(
+            wanted, deadline_s=call.deadline_s, cluster_identity=request.cluster_identity
         )
         return pb.GetDigestResponse(
             revision=revision, digest=digest, cluster_identity=self._node.cluster_identity

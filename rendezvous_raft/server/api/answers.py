@@ -16,6 +16,7 @@ from rendezvous_raft.node.calls import BranchIsOpen, Synced
 from rendezvous_raft.node.rejections import close_error
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.failures import to_failure
+from rendezvous_raft.server.api.health import disk_warnings
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, Verdict, WaitOutcome
 
 if TYPE_CHECKING:
@@ -402,6 +403,8 @@ def cluster_status(
         preferred_leader_regions=status.preferred_leader_regions,
         preferred_leader_notes=status.preferred_leader_notes,
         security=_security(security) if security else None,
+        diverged=status.diverged or "",
+        disk_warnings=disk_warnings(status),
     )
 
 

@@ -26,6 +26,9 @@ IDLE_S_MAX = 5.0
 """The event loop or an engine that has not run for this long is stuck."""
 WATCH_INTERVAL_S = 0.5
 """How often `Watch` checks whether the status has changed."""
+SYNC_WARNING_S = 1.0
+"""A good disk stores a change a hundred times faster."""
+AFTER_DIVERGENCE = 'keep its data directory, and follow "A member has diverged" in deploy/README.md'
 HEALTH_SERVICE = "grpc.health.v1.Health"
 
 
@@ -118,7 +121,7 @@ class HealthChecks:
             CheckResult("started", self._started, "ok" if self._started else "not yet"),
             CheckResult("raft", raft == "ok", raft),
             _check_lag(status, self._ready_lag_max),
-            CheckResult("halted", status.halted is None, _reason(status.halted)),
+            CheckResult("halted", status.halted is None, _halt_detail(status)),
             CheckResult("disk", status.read_only is None, _reason(status.read_only)),
             CheckResult("drain", not draining, "shutting down" if draining else "ok"),
             *certificate_checks(self.security),
@@ -138,6 +141,20 @@ def certificate_checks(security: SecurityReports | None) -> tuple[CheckResult, .
     return (CheckResult("certificate", why is None, _reason(why)),)
 
 
+def disk_warnings(status: ClusterStatus) -> list[str]:
+    """Returns the signs of a failing disk. Those of past events stay until the node restarts."""
+    warnings = []
+    if status.pending_sync_s >= SYNC_WARNING_S:
+        warnings.append(f"a change has waited {status.pending_sync_s:.0f} s for its disk")
+    if status.damaged_snapshot:
+        warnings.append(f"its snapshot is damaged: {status.damaged_snapshot}")
+    elif status.damaged_snapshots:
+        warnings.append("it has replaced a damaged snapshot since its start; check its disk")
+    if status.slow_disk_handovers:
+        warnings.append("its slow disk has cost it the leadership since its start; check its disk")
+    return warnings
+
+
 def _check_lag(status: ClusterStatus, lag_max: int) -> CheckResult:
     lag = max(max(status.commit_index, status.leader_commit_index) - status.applied_index, 0)
     detail = f"{lag} entries" + (", catching up with the leader" if status.catching_up else "")
@@ -152,8 +169,16 @@ def _raft_detail(status: ClusterStatus) -> str:
         return "not a member of the cluster; add this node with `rendezvous cluster add`"
     if status.leader is None:
         return "no leader"
+    if status.cut_off and not (status.halted or status.read_only):  # these have their own checks
+        return status.cut_off
     # Only members that have stored a node's start can recognise an older copy of its directory.
     return status.unstored_start or "ok"
+
+
+def _halt_detail(status: ClusterStatus) -> str:
+    if status.diverged:
+        return f"this member has diverged: {status.diverged}; {AFTER_DIVERGENCE}"
+    return _reason(status.halted)
 
 
 def _idle_detail(seconds: float) -> str:

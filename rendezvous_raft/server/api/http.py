@@ -27,6 +27,7 @@ from rendezvous_raft.server.access.roles import Permission
 from rendezvous_raft.server.api import json_api, wait_hook
 from rendezvous_raft.server.api.convert import page_position
 from rendezvous_raft.server.api.fields import check_id
+from rendezvous_raft.server.api.health import disk_warnings
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.console import views
 from rendezvous_raft.settings.addresses import Address
@@ -335,6 +336,9 @@ class HttpServer:
             "draining": statistics.draining,
             "waiting": status.waiting,
             "halted": status.halted,
+            "diverged": status.diverged,
+            "cut_off": status.cut_off,
+            "disk_warnings": disk_warnings(status),
             "read_only": status.read_only,
             "not_member": status.not_member,
             "unneeded_elections": status.unneeded_elections,

@@ -179,6 +179,7 @@ def _member(node: Answer, listed: View) -> View:
     lag = listed.get("lag")
     if node.view:
         warnings = list(node.view["security"]["warnings"]) if node.view["security"] else []
+        warnings += node.view.get("disk_warnings", ())  # older versions have none
         if health == "down" and not node.view["not_ready"]:
             warnings.append("another member cannot reach its Raft port")
         problem = "; ".join(node.view["not_ready"]) or None
@@ -194,6 +195,8 @@ def _member(node: Answer, listed: View) -> View:
         warnings = [f"it replicates, but its gRPC port does not answer: {node.reason}"]
     else:
         health, problem = "down", node.reason
+    if not node.view and listed.get("diverged"):
+        warnings.append(f"it has diverged: {listed['diverged']}")
     return {
         "name": node.name,
         "region": node.region,

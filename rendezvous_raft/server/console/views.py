@@ -14,6 +14,7 @@ from functools import cache, partial
 from importlib import resources
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.server.api.health import disk_warnings
 from rendezvous_raft.server.console.pacing import SharedAnswer, Turns
 from rendezvous_raft.types import Role
 
@@ -112,6 +113,7 @@ class OwnViews:
             "lag": _own_lag(status),
             "now_ms": node.clock.wall_ms(),
             "not_ready": self._not_ready(),
+            "disk_warnings": disk_warnings(status),
             "security": self._security(),
             "members": members(status),
             "places": [
@@ -135,6 +137,7 @@ def members(status: ClusterStatus) -> list[dict[str, object]]:
             "health": _health(status, member),
             "lag": _lag(status, member),
             "problem": member.problem,
+            "diverged": member.diverged,
         }
         for member in status.members
     ]

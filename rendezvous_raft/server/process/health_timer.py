@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from rendezvous_raft.server.api.health import AFTER_DIVERGENCE
 from rendezvous_raft.types import identity_text
 
 if TYPE_CHECKING:
@@ -67,6 +68,8 @@ class HealthTimer:
         self._not_member = False
         self._waiting: str | None = None
         self._unneeded_elections = 0
+        self._cut_off: str | None = None
+        self._damaged_snapshots = self._slow_disk_handovers = 0
         self._leadership: tuple[int, str | None] | None = None
 
     def start(self) -> None:
@@ -89,6 +92,8 @@ class HealthTimer:
         status = self._status()
         if status.halted is not None and self._halted is None:
             self._logger.error("engine_halted", reason=status.halted, revision=status.revision)
+            if status.diverged:
+                self._logger.error("member_diverged", reason=status.diverged, next=AFTER_DIVERGENCE)
             if status.disk_failed:
                 self._disk_failed()
         if status.waiting != self._waiting:
@@ -126,9 +131,23 @@ class HealthTimer:
         self._waiting = status.waiting
         self._not_member, self._unneeded_elections = status.not_member, status.unneeded_elections
         self._leadership = (status.term, status.leader)
+        self._check_half_failures(status)
         self._check_expiry()
         for fault in self._find_faults() if self._find_faults else ():
             self._logger.error("invariant_broken", fault=fault, revision=status.revision)
+
+    def _check_half_failures(self, status: ClusterStatus) -> None:
+        """Logs the faults of links and disks with which the node keeps running."""
+        has_own_line = status.halted or status.read_only or status.waiting
+        if status.cut_off and not (self._cut_off or has_own_line):
+            self._logger.warning("node_cut_off", reason=status.cut_off)
+        if status.damaged_snapshots > self._damaged_snapshots:
+            reason = status.damaged_snapshot or "the node has written a new snapshot in its place"
+            self._logger.error("snapshot_damaged", reason=reason, next="check the disk")
+        if status.slow_disk_handovers > self._slow_disk_handovers:
+            self._logger.warning("slow_disk_handover", next="check the disk")
+        self._cut_off, self._damaged_snapshots = status.cut_off, status.damaged_snapshots
+        self._slow_disk_handovers = status.slow_disk_handovers
 
     def _check_expiry(self) -> None:
         """Logs requests that expired while open: no monitor closed their branches (L2)."""

@@ -127,6 +127,18 @@ CASES: dict[str, tuple[Series, Series]] = {
     ),
     "InsufficientMembers": (voters(2, of=4), voters(2, of=3)),
     "MembersDown": (peers(n2=1, n3=0), peers(n2=1, n3=1)),
+    "MemberDiverged": (
+        nodes("rendezvous_raft_diverged", "0x60", "1x60"),
+        nodes("rendezvous_raft_diverged", "0x60", "1x50 0x10"),
+    ),
+    "DiskStalled": (
+        nodes("rendezvous_wal_pending_sync_seconds", "0x56 60+60x3"),
+        nodes("rendezvous_wal_pending_sync_seconds", "0.5x58 5 0"),
+    ),
+    "SnapshotDamaged": (
+        nodes("rendezvous_raft_damaged_snapshots_total", "1x60"),
+        nodes("rendezvous_raft_damaged_snapshots_total", "1x50 0x10"),
+    ),
     "HighLeaderChanges": (
         nodes("rendezvous_raft_leader_changes_total", "0+1x60"),
         nodes("rendezvous_raft_leader_changes_total", "0x30 2x30"),
@@ -234,6 +246,9 @@ CASES: dict[str, tuple[Series, Series]] = {
 GONE = "1x20 stale"
 """Discovery drops a machine or pod that is gone, so its series end."""
 GROUP = 'rendezvous_subscription_group_members{node="n1", service="posts", region="eu"}'
+ONE_LINK_DOWN = peers(n2=1, n3=0) | {
+    'rendezvous_raft_peer_connected{node="n2", instance="n2", peer="n3"}': "1x60"
+}
 SITUATIONS: dict[str, tuple[Series, set[str]]] = {
     "all nodes are gone": (up("node", GONE, GONE), {"NoNodeAnswers"}),
     "no node was ever found": ({}, {"NoNodeAnswers"}),
@@ -255,6 +270,26 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
     "the group is empty": (
         up("node", "1x60") | open_branches(subscribers=0) | {GROUP: "0x60"},
         {"MonitorMissing"},
+    ),
+    "only the leader does not hear a member": (
+        up("node", "1x60") | ONE_LINK_DOWN | nodes("rendezvous_raft_is_leader", "1x60"),
+        {"MembersDown"},
+    ),
+    "only a follower does not hear a member": (
+        up("node", "1x60") | ONE_LINK_DOWN | nodes("rendezvous_raft_is_leader", "0x60"),
+        set(),
+    ),
+    "a member is cut off behind open connections": (
+        up("node", "1x60") | peers(n2=1, n3=1) | nodes("rendezvous_raft_cut_off", "1x60"),
+        {"MembersDown"},
+    ),
+    "a member of another region has diverged": (
+        up("node", "1x60") | {'rendezvous_raft_peer_diverged{node="n1", peer="n3"}': "1x60"},
+        {"MemberDiverged"},
+    ),
+    "a slow disk has cost the leadership": (
+        up("node", "1x60") | nodes("rendezvous_raft_slow_disk_handovers_total", "0x20 1x40"),
+        {"DiskStalled"},
     ),
     "non-voters are down": (
         up("node", "1x60") | peers(n2=0, n3=0) | voters(1, of=1),

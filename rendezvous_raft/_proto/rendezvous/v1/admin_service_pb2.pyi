@@ -188,6 +188,8 @@ class GetClusterStatusResponse(_message.Message):
     PREFERRED_LEADER_REGIONS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADER_NOTES_FIELD_NUMBER: _builtins.int
     SECURITY_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
+    DISK_WARNINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the answering node."""
     region: _builtins.str
@@ -234,6 +236,8 @@ class GetClusterStatusResponse(_message.Message):
     """Why the node accepts no writes, for example a full disk; empty: it accepts them."""
     ready: _builtins.bool
     """Whether the node can serve clients now. It is the result of `/readyz`."""
+    diverged: _builtins.str
+    """How the node's history or state differs from the cluster's; empty: it has found no difference."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """All members of the cluster."""
@@ -253,6 +257,10 @@ class GetClusterStatusResponse(_message.Message):
     @_builtins.property
     def security(self) -> Global___Security:
         """How the node is protected; absent: its version does not report that."""
+
+    @_builtins.property
+    def disk_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Signs of a failing disk, which do not keep the node from serving."""
 
     def __init__(
         self,
@@ -284,10 +292,12 @@ class GetClusterStatusResponse(_message.Message):
         preferred_leader_regions: _abc.Iterable[_builtins.str] | None = ...,
         preferred_leader_notes: _abc.Iterable[_builtins.str] | None = ...,
         security: Global___Security | None = ...,
+        diverged: _builtins.str = ...,
+        disk_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,64 @@
+"""`check health` and `cluster digest` with members that answer, but do not work."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+from fake_cluster import MEMBERS, BlockedUntil, status
+
+from rendezvous_raft.admin import health
+
+N1, N2, N3 = (member.grpc_address for member in MEMBERS)
+
+
+@pytest.mark.parametrize("fault", [{"problem": "no answer for 9 s"}, {"connected": False}])
+@pytest.mark.parametrize(
+    ("witness", "term", "counts"),
+    [(0, 3, True), (0, 2, False), (1, 3, False)],
+    ids=["leader", "former-leader", "follower"],
+)
+def test_a_ready_member_is_unhealthy_if_the_leader_does_not_hear_it(
+    invoke, cluster, fault, witness, term, counts
+):
+    member, seen = MEMBERS[witness], (*MEMBERS[:2], replace(MEMBERS[2], **fault))
+    cluster.statuses[member.grpc_address] = status(member.name, members=seen, term=term)
+    outcome = invoke("check health -o json")
+    healthy = [one["healthy"] for one in json.loads(outcome.stdout)["members"]]
+    assert (outcome.exit_code, healthy) == (int(counts), [True, True, not counts])
+
+
+def test_a_failing_disk_fails_only_the_strict_check(invoke, cluster):
+    cluster.statuses[N2] = status("n2", disk_warnings=("its snapshot is damaged",))
+    outcome = invoke("check health")
+    assert "n2: its snapshot is damaged" in outcome.stderr
+    assert (outcome.exit_code, invoke("check health --strict").exit_code) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "has_diverged"),
+    [
+        ({"diverged": "at 7", "ready": False}, True),
+        ({"revision": 41}, True),
+        ({"revision": 39, "applied_index": 51}, True),
+        ({"revision": 39, "applied_index": 49}, False),
+        ({"applied_index": 49}, False),
+    ],
+)
+def test_members_that_never_meet_at_one_revision_have_diverged(
+    invoke, cluster, change, has_diverged
+):
+    cluster.statuses[N3] = status("n3", **change)
+    outcome = invoke("cluster digest -o json")
+    assert json.loads(outcome.stdout)["diverged"] is has_diverged
+    assert ("keep all data directories" in outcome.stderr) is has_diverged
+
+
+def test_a_digest_has_a_long_time_but_not_at_a_member_that_is_stuck(invoke, cluster, monkeypatch):
+    monkeypatch.setattr(health, "DIGEST_WATCH_S", 0.01)
+    cluster.statuses[N3] = status("n3", revision=39, applied_index=49)
+    cluster.digests[N3] = BlockedUntil("take_snapshot", None)
+    outcome = invoke("cluster digest -o json")
+    assert "does not reach revision 40" in json.loads(outcome.stdout)["members"][2]["error"]
+    assert {call[3]["timeout"] for call in cluster.calls if call[1] == "digest"} == {3_600}
