@@ -77,9 +77,10 @@ when_late = "primary"
 primary_after = 0
 # How many seconds all reads of one request may wait together.
 timeout = 5
-# After that, a task or a message fails, so that it can be repeated. With "proceed", it reads what
-# is there. Web requests follow on_timeout in [[receive]].
-on_timeout = "raise"
+# After that, a read goes ahead, on the primary where possible, and is counted. With "raise", a task
+# or a message fails instead: choose that if your queue repeats it. Web requests also follow
+# on_timeout in [[receive]].
+on_timeout = "proceed"
 """
 
 

@@ -8,6 +8,7 @@ They are further fields of format 1, which released SDKs ignore:
 | `u` | how the ids of the request's other writes begin, which only a cluster knows |
 | `e` | markers of a browser's earlier requests, in the form of `m` |
 | `x` | markers that those in `m` have replaced, so that a caller can drop them |
+| `o` | present if markers may be uncommitted. It lists those that the sender keeps open |
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from itertools import repeat
+from itertools import chain, repeat
 from urllib.parse import quote, unquote
 
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
@@ -27,6 +28,9 @@ CUT_OFF = "+"
 """In `Lineage.unnamed`: markers for which the text had no room."""
 UNREPORTED = "?"
 """In `Lineage.unnamed`: a task or a service has ended without saying whether it has written."""
+
+UNCOMMITTED_MAX = 4
+"""Open transactions that a full context lists."""
 
 Marker = tuple[str, str]
 """The id of a branch, and the origin of the data. Each datastore has its own form of origins."""
@@ -45,25 +49,25 @@ class Lineage:
     earlier: tuple[Marker, ...] = ()
     """A read waits for these only briefly, and never fails because of them."""
     replaced: tuple[str, ...] = ()
+    uncommitted: tuple[str, ...] | None = None
+    """The markers of transactions that the sender, or a caller that waits for it, has open. Empty:
+    somebody else may have one open. None: the sender knows of no open transaction."""
 
     def encode(self, room: int) -> str:
         """Returns the fields, each after a `;`, in at most so many characters.
 
         The oldest markers give way, and the text then says that it is not complete.
         """
-        lineage = self
-        while len(text := lineage._text()) > room:
-            if lineage.replaced:
-                lineage = replace(lineage, replaced=())
-            elif lineage.earlier:
-                lineage = replace(lineage, earlier=lineage.earlier[1:])
-            elif lineage.markers:
-                kept = min(len(lineage.markers) - 1, len(lineage.markers) * room // len(text))
-                unnamed = tuple(dict.fromkeys((*lineage.unnamed, CUT_OFF)))
-                lineage = Lineage(lineage.markers[len(lineage.markers) - kept :], unnamed)
-            else:
-                return f";m=;u={ANY_SERVICE}" if room >= len(";m=;u=*") else ""
-        return text
+        if len(text := _text(self)) <= room:
+            return text
+        uncommitted = self.uncommitted and self.uncommitted[-UNCOMMITTED_MAX:]
+        own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted)
+        if (left := room - len(_text(own))) >= 0:
+            return _text(replace(own, earlier=_newest(self.earlier, left - len(";e="))))
+        cut = replace(own, markers=(), unnamed=tuple(dict.fromkeys((*self.unnamed, CUT_OFF))))
+        if (left := room - len(_text(cut))) >= 0:
+            return _text(replace(cut, markers=_newest(self.markers, left)))
+        return f";m=;u={ANY_SERVICE}" if room >= len(";m=;u=*") else ""
 
     @classmethod
     def decode(cls, text: str) -> Lineage | None:
@@ -82,6 +86,7 @@ class Lineage:
                 _ids(fields["u"], ANY_SERVICE, CUT_OFF, UNREPORTED) if "u" in fields else (),
                 _markers(fields["e"]) if "e" in fields else (),
                 _ids(fields["x"]) if "x" in fields else (),
+                _ids(fields["o"]) if "o" in fields else None,
             )
         except ValueError:
             return cls(unnamed=(ANY_SERVICE,))
@@ -90,28 +95,49 @@ class Lineage:
     def union(cls, lineages: Iterable[Lineage]) -> Lineage:
         """Returns a lineage with the writes of all."""
         lineages = tuple(lineages)
+        lists = [one.uncommitted for one in lineages if one.uncommitted is not None]
         return cls(
             tuple(dict.fromkeys(marker for one in lineages for marker in one.markers)),
             tuple(dict.fromkeys(prefix for one in lineages for prefix in one.unnamed)),
             tuple(dict.fromkeys(marker for one in lineages for marker in one.earlier)),
+            uncommitted=tuple(dict.fromkeys(chain(*lists))) if lists else None,
         )
 
-    def _text(self) -> str:
-        text = f";m={_list(self.markers)}"
-        if self.unnamed:
-            text += ";u=" + ",".join(self.unnamed)
-        if self.earlier:
-            text += f";e={_list(self.earlier)}"
-        if self.replaced:
-            text += ";x=" + ",".join(self.replaced)
-        return text
+
+def _text(lineage: Lineage) -> str:
+    text = f";m={_list(lineage.markers)}"
+    if lineage.unnamed:
+        text += ";u=" + ",".join(lineage.unnamed)
+    if lineage.earlier:
+        text += f";e={_list(lineage.earlier)}"
+    if lineage.replaced:
+        text += ";x=" + ",".join(lineage.replaced)
+    if lineage.uncommitted is not None:
+        text += ";o=" + ",".join(lineage.uncommitted)
+    return text
+
+
+def _newest(markers: tuple[Marker, ...], room: int) -> tuple[Marker, ...]:
+    """Returns as many of the last markers as `_list` can write in so many characters."""
+    origins: set[str] = set()
+    for count, (branch_id, origin) in enumerate(reversed(markers)):
+        if origin not in origins:
+            room -= len(_quoted(origin)) + bool(origins)
+            origins.add(origin)
+        room -= len("!") + len(branch_id)
+        if room < 0:
+            return markers[len(markers) - count :]
+    return markers
 
 
 def _list(markers: Iterable[Marker]) -> str:
-    by_origin: dict[str, str] = {}
+    by_origin: dict[str, list[str]] = {}
     for branch_id, origin in markers:
-        by_origin[origin] = f"{by_origin.get(origin) or _quoted(origin)}!{branch_id}"
-    return ",".join(by_origin.values())
+        if origin in by_origin:
+            by_origin[origin].append(branch_id)
+        else:
+            by_origin[origin] = [_quoted(origin), branch_id]
+    return ",".join(map("!".join, by_origin.values()))
 
 
 @lru_cache(maxsize=256)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
-from rendezvous_raft.context.lineage import ANY_SERVICE, UNREPORTED, Lineage, Marker
+from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage, Marker
 from rendezvous_raft.context.value import (
     FIRST_REVISION,
     LOST,
@@ -62,18 +62,23 @@ class _Progress:
 
     __slots__ = (
         "begun",
+        "callers_open",
         "changes",
         "cluster_identity",
         "deferred",
         "earlier",
         "exports",
         "has_ended",
+        "has_learned_cut",
         "has_writes",
+        "is_down",
         "is_new",
         "is_private",
         "lock",
         "markers",
         "min_revision",
+        "open",
+        "others_open",
         "others_revision",
         "own",
         "proceeds",
@@ -121,6 +126,11 @@ class _Progress:
         """Markers that the request has dropped while their registration is still in flight."""
         self.unsent: dict[str, None] = {}
         """The markers that the request has named since its context was last taken."""
+        self.open: dict[str, None] = {}
+        """The markers of the request's open transactions in this process."""
+        self.callers_open: tuple[str, ...] = ()
+        self.others_open = self.has_learned_cut = False
+        self.is_down: Callable[[], bool] | None = None
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
         self.exports = self.changes = 0
@@ -145,8 +155,17 @@ class Session:
         progress.registrations = dict.fromkeys(context.unacknowledged, 1)
         self._learn_markers(context)
         if context.lineage and context.lineage.earlier:
-            cookie = RendezvousContext(self.request_id, lineage=Lineage(context.lineage.earlier))
+            lineage = Lineage(context.lineage.earlier, uncommitted=context.lineage.uncommitted)
+            cookie = RendezvousContext(self.request_id, lineage=lineage)
             self.follow([Session.finished(cookie)], patience_s=EARLIER_PATIENCE_S)
+
+    @classmethod
+    def called(cls, context: RendezvousContext) -> Session:
+        """Returns the session of a call, whose sender waits for the response."""
+        session = cls(context)
+        if context.lineage and context.lineage.uncommitted:
+            session._progress.callers_open = context.lineage.uncommitted
+        return session
 
     @classmethod
     def finished(cls, context: RendezvousContext) -> Session:
@@ -278,9 +297,16 @@ class Session:
         return self._progress.changes + self._progress.exports
 
     def note_change(self) -> None:
-        """Notes that reads need more, for example because a transaction has ended."""
+        """Notes that reads need more, for example because a job has ended."""
         with self._progress.lock:
             self._progress.changes += 1
+
+    def note_end_of_write(self, branch_id: str) -> None:
+        """Notes that the transaction of a marker is over, so that reads need the marker."""
+        progress = self._progress
+        with progress.lock:
+            progress.changes += 1
+            progress.open.pop(branch_id, None)
 
     @property
     def identity(self) -> object:
@@ -296,6 +322,26 @@ class Session:
     def unnamed(self) -> tuple[str, ...]:
         """See `Lineage.unnamed`."""
         return tuple(self._progress.unnamed)
+
+    @property
+    def callers_open(self) -> tuple[str, ...]:
+        """The markers of transactions that stay open until this process has answered the call."""
+        return () if self._progress.has_ended else self._progress.callers_open
+
+    @property
+    def others_open(self) -> bool:
+        """Whether a received context has said that some of its markers may be uncommitted."""
+        return self._progress.others_open
+
+    @property
+    def has_learned_cut(self) -> bool:
+        """Whether a response or a result has had no room for all its markers."""
+        return self._progress.has_learned_cut
+
+    @property
+    def has_ended(self) -> bool:
+        """See `end`."""
+        return self._progress.has_ended
 
     @property
     def others_revision(self) -> int:
@@ -324,7 +370,9 @@ class Session:
         """Notes that this process has answered the request. Tasks may still work in its name."""
         self._progress.has_ended = True
 
-    def name_marker(self, branch_id: str, origin: str, *, is_registered: bool) -> None:
+    def name_marker(
+        self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
+    ) -> None:
         """Notes a write whose marker readers can look for.
 
         The branch counts as unacknowledged even if nobody registers it. So it reaches released
@@ -339,6 +387,8 @@ class Session:
             progress.unsent[branch_id] = None
             progress.registrations[branch_id] = 1
             progress.has_writes = True
+            if is_open:
+                progress.open[branch_id] = None
             if is_registered:
                 progress.own[branch_id] = None
             if progress.is_new and not progress.min_revision:
@@ -444,6 +494,15 @@ class Session:
         """
         self.register_deferred()
         return bool(self._progress.own)
+
+    def watch_cluster(self, is_down: Callable[[], bool]) -> None:
+        """Sets the function that tells whether the registrations of the request get no answer."""
+        self._progress.is_down = is_down
+
+    @property
+    def is_cluster_down(self) -> bool:
+        """Whether a wait for its registrations would be in vain."""
+        return self._progress.is_down is not None and self._progress.is_down()
 
     @property
     def earlier(self) -> EarlierRequests | None:
@@ -568,6 +627,8 @@ class Session:
             self._progress.has_writes = True
             self._progress.begun = None
             self._learn_markers(answer)
+            if answer.lineage and CUT_OFF in answer.lineage.unnamed:
+                self._progress.has_learned_cut = True
             self._progress.changes += 1
             if not self._fold(answer.min_revision, answer.cluster_identity):
                 branch_ids += (_foreign_branch(answer.cluster_identity),)
@@ -597,9 +658,11 @@ class Session:
         """Returns None where readers would conclude the same from the other fields."""
         progress = self._progress
         earlier: list[Marker] = []
+        others_open = progress.others_open
         if progress.earlier is not None and progress.earlier.patience_s is not None:
             for one in reversed(progress.earlier.sessions):
                 earlier += one.markers.items()
+                others_open |= one.others_open
         has_only_read = progress.min_revision > FIRST_REVISION and not progress.unnamed
         has_no_sign = progress.min_revision <= FIRST_REVISION and not progress.registrations
         is_hidden = UNREPORTED in progress.unnamed or (
@@ -608,7 +671,10 @@ class Session:
         if not (progress.markers or earlier or has_only_read or is_hidden):
             return None
         markers = tuple(progress.markers.items())
-        return Lineage(markers, tuple(progress.unnamed), tuple(earlier), progress.replaced)
+        uncommitted = (*self.callers_open, *progress.open) if progress.open or others_open else None
+        return Lineage(
+            markers, tuple(progress.unnamed), tuple(earlier), progress.replaced, uncommitted
+        )
 
     def _learn_markers(self, context: RendezvousContext) -> None:
         progress, lineage = self._progress, context.lineage
@@ -617,6 +683,8 @@ class Session:
                 progress.unnamed[ANY_SERVICE] = None
         else:
             progress.markers.update(lineage.markers)
+            if lineage.uncommitted is not None:
+                progress.others_open = True
             if lineage.unnamed:
                 progress.unnamed.update(dict.fromkeys(lineage.unnamed))
             if lineage.replaced:

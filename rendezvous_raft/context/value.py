@@ -37,6 +37,9 @@ REVISION_MAX = 2**63 - 1
 CLUSTER_IDENTITY_PATTERN = "[0-9a-f]{16}"
 """The text form of the identity of a cluster."""
 
+HEADERS_MAX = 8
+"""Headers with a context in one message. With more, the context counts as unreadable."""
+
 _FORMAT_VERSION = "1"
 _SAFE_CHARACTERS = "/:@"  # allowed in ids, and never quoted, like letters, digits and `_.-~`
 _ID = re.compile(rf"{ID_ALPHABET}{{1,{ID_BYTES_MAX}}}")
@@ -205,9 +208,10 @@ class RendezvousContext(_Snapshot):
                 member = w3c.find(_text(value)) or member
         if len(texts) < 2:
             return cls.decode(texts[0] if texts else member, on_dropped=on_dropped)
-        merged = _merged([cls.decode(text) for text in texts])
+        is_too_long = len(texts) > HEADERS_MAX
+        merged = None if is_too_long else _merged([cls.decode(text) for text in texts])
         if merged is None and on_dropped is not None:
-            on_dropped("malformed")
+            on_dropped("too_long" if is_too_long else "malformed")
         return merged
 
 

@@ -21,11 +21,12 @@ from rendezvous_raft.instrument.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.system import clock
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
 
-_ids = IdFactory()
+_ids = IdFactory(now_ms=clock.time_ms)
 _routers: list[ref[Any]] = []
 """Of the clients of the instrumentors, which will register the writes of new requests."""
 

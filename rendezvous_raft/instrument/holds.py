@@ -7,7 +7,6 @@ counted.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -18,10 +17,11 @@ from rendezvous_raft.client.checks import check_seconds, check_timeout
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument import cluster
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.blocks import is_tracked
+from rendezvous_raft.tracking.budgets import Budget, memory_of
 from rendezvous_raft.tracking.flavors import run_now
-from rendezvous_raft.tracking.reads import Budget, memory_of
 from rendezvous_raft.tracking.writes import ledger
 
 if TYPE_CHECKING:
@@ -123,14 +123,14 @@ class Hold:
         if is_idle or session.changes == self._changes or observations.is_on():
             return self._is_visible
         self._changes, memory = session.changes, memory_of(session)
-        budget, began_s = memory.other_budgets.setdefault("", Budget()), time.monotonic()
+        budget, began_s = memory.other_budgets.setdefault("", Budget()), clock.monotonic()
         try:
             deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
             problem = await self._find_problem(session, deadline_s, is_async=is_async)
         except RendezvousError as error:
             problem = str(error)
         finally:
-            budget.charge(began_s, time.monotonic())
+            budget.charge(began_s, clock.monotonic())
         if problem and self._is_visible:  # a streamed response counts once
             warning = f"a hold has ended without evidence: {problem}"
             evidence.count(evidence.Reason.HOLD, "" if memory.has_warned else warning)
@@ -154,10 +154,10 @@ class Hold:
 
         closes = cluster.closes(is_async=is_async)
         if not session.is_blank:
-            await closes.wait(session, named - uncommitted, selects, deadline_s - time.monotonic())
+            await closes.wait(session, named - uncommitted, selects, deadline_s - clock.monotonic())
         # A page that follows a redirect may announce what the request before it has written.
         for one in session.earlier.sessions if session.earlier and not self._is_response else ():
             if one.request_id != session.request_id:
                 named = {*one.markers, *one.unacknowledged}
-                await closes.wait(one, named, selects, deadline_s - time.monotonic())
+                await closes.wait(one, named, selects, deadline_s - clock.monotonic())
         return UNCOMMITTED if uncommitted else ""

@@ -2,13 +2,12 @@
 
 The hooks run where redis-py has chosen the connection for a command or a pipeline. The markers
 follow the unchanged commands on this connection, and a look precedes a read, both usually in the
-same round trip. In a Redis Cluster, writes are refused.
+same round trip. In a Redis Cluster, writes are refused or counted.
 """
 
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,6 +24,7 @@ import redis.client
 import redis.cluster
 from redis.exceptions import ExecAbortError, NoPermissionError, NoScriptError, ReadOnlyError
 
+from rendezvous_raft.client import evidence
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import redis_markers
@@ -64,10 +64,12 @@ from rendezvous_raft.protocol.markers import (
     NO_CLUSTER,
     check_marker_ttl,
 )
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.origins import Origin
-from rendezvous_raft.tracking.sources import Absence, Witness
+from rendezvous_raft.tracking.problems import reported
+from rendezvous_raft.tracking.sources import Absence, Witness, policy_of
 from rendezvous_raft.tracking.writes import UNREPLACED_MAX, ServerClock, look_back
 
 __all__ = ["BLOCKING", "COUNTED", "KEYS", "WRITES", "RedisInstrumentor", "RedisRule"]
@@ -211,7 +213,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         role, origin, peer = None, "", self._peer(guest)
         if written:
             role = peer.role
-            if time.monotonic() - peer.asked_s >= ROLE_S:
+            if clock.monotonic() - peer.asked_s >= ROLE_S:
                 role, peer = await self._role(guest, ROLE_S), self._peer(guest)
             origin = await self._prepare_write(session, guest, peer, written, effects, role)
         elif len(read) == 1 and not effects.is_unrepeatable:
@@ -412,7 +414,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         return self._peers.get(socket) or self._peers.setdefault(socket, _Peer())
 
     async def _role(self, guest: Guest, age_s_max: float) -> Role:
-        peer, now_s = self._peer(guest), time.monotonic()
+        peer, now_s = self._peer(guest), clock.monotonic()
         if now_s - peer.asked_s < age_s_max:
             return peer.role
         role, earlier_loss = Role(), guest.loss
@@ -452,14 +454,28 @@ class RedisInstrumentor(OrderedInstrumentor):
         async def origin() -> str:
             return _identity(await self._role(guest, ROLE_S), guest)
 
-        return Source(guest.address, look, origin, witness=peer.witness, explain=explain)
+        has_lost = partial(self._has_lost, guest)
+        return Source(guest.address, look, origin, None, peer.witness, explain, has_lost=has_lost)
 
-    def _command_in_cluster(self, original: Hook, store: Any, *command: Any, **options: Any) -> Any:
+    async def _has_lost(self, guest: Guest, rule: Rule, branch_ids: Sequence[str]) -> bool:
+        """See `Source.has_lost`."""
+        role = await self._role(guest, ROLE_S)
+        is_primary = bool(role.histories) and not role.is_replica
+        return is_primary or await redis_markers.are_evicted(guest, rule, branch_ids)
+
+    def _command_in_cluster(
+        self, original: Hook, store: Any, /, *command: Any, **options: Any
+    ) -> Any:
         nodes = getattr(store, "cluster_client", getattr(store, "_client", store)).nodes_manager
         written = list(keys_of([command], written=True))
-        if written and any(self.select(f"{name}/0", written) for name in nodes.startup_nodes):
+        servers = nodes.startup_nodes if written else ()
+        if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
             instead = f"{NO_CLUSTER}. Use a server without cluster mode."
-            self.refuse(written, text(command[0]), instead)
+            if self.reader.observes or not all(policy_of(one).never_fails for one in rules):
+                self.refuse(written, text(command[0]), instead)
+            else:  # No read will know of this write, so the write itself is counted.
+                is_news = reported.add((NO_CLUSTER, rules[0].service))
+                evidence.count(evidence.Reason.CANNOT_KNOW, instead if is_news else "")
         return original(store, *command, **options)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -21,6 +20,7 @@ from rendezvous_raft.instrument.redis_commands import Command, text
 from rendezvous_raft.instrument.redis_connection import Guest
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.origins import Origin
 from rendezvous_raft.tracking.sources import Absence
 from rendezvous_raft.tracking.writes import ServerClock
@@ -132,21 +132,21 @@ class History:
     def recent_origin(self, place: Place) -> str:
         """Returns the result of `origin` if that would send no command, or else an empty text."""
         origin, due_s = self._notes.get(place, ("", 0.0))
-        return origin if time.monotonic() < due_s else ""
+        return origin if clock.monotonic() < due_s else ""
 
     async def origin(self, guest: Guest, place: Place, role: Role) -> str:
         """Returns what a context says of a write. Once a minute, this also tidies the server."""
         origin, due_s = self._notes.get(place, ("", 0.0))
-        if time.monotonic() >= due_s:
+        if clock.monotonic() >= due_s:
             # Concurrent writes do not ask too.
             origin = origin or _origin(guest, place, role, None).text
-            self._notes[place] = origin, time.monotonic() + NOTES_S
+            self._notes[place] = origin, clock.monotonic() + NOTES_S
             try:
                 stored, is_tidy = await self._read_and_tidy(guest, place, role)
             except redis.RedisError:  # The write itself reports a broken connection.
                 stored, is_tidy = None, True
             origin = _origin(guest, place, role, stored).text
-            self._notes[place] = origin, time.monotonic() + NOTES_S * is_tidy
+            self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
         return origin
 
     async def _read_and_tidy(self, guest: Guest, place: Place, role: Role) -> tuple[Any, bool]:
@@ -188,7 +188,7 @@ os.register_at_fork(after_in_child=_histories.clear)  # two processes must not s
 
 def lone_marker(branch_id: str, place: Place) -> Command:
     """Returns the command for a marker that proves no other write, in whichever history."""
-    return "SET", marker_key(branch_id, place.prefix), time.time_ns() // 10**6, "EX", place.ttl_s
+    return "SET", marker_key(branch_id, place.prefix), clock.time_ns() // 10**6, "EX", place.ttl_s
 
 
 def announcement(branch_id: str, service: str, place: Place) -> Command:
@@ -203,6 +203,21 @@ async def look(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> list[str]:
     keys = counters.keys_to_read(branch_ids, place.prefix)
     values = await guest.ask(guest.addressed(("MGET", *keys), place.database))
     return counters.visible(branch_ids, place.prefix, dict(zip(keys, values, strict=True)))
+
+
+async def are_evicted(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> bool:
+    """Returns whether the server has had the counters of all these writes, and has none of them.
+
+    The registry does not expire, so it outlasts them. This is no evidence for a read: a later write
+    may have set a counter again.
+    """
+    place = Place.of(rule)
+    names = {one[-counters.NAME_LENGTH :] for one in branch_ids}
+    keys = [counters.key_of(one, place.prefix) for one in names]
+    listings = [("ZSCORE", place.prefix + counters.REGISTRY, one) for one in names]
+    # In this order, a counter that arrives in between does not look evicted.
+    *scores, count = await _ask(guest, place, [*listings, ("EXISTS", *keys)])
+    return count == 0 and not any(one is None or isinstance(one, Exception) for one in scores)
 
 
 async def describe(guest: Guest, rule: Any, role: Role) -> Origin:

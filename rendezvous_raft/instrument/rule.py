@@ -46,7 +46,7 @@ class Rule:
     """How many seconds all reads of a request wait together."""
     on_timeout: OnTimeout = "raise"
     """What to do if the data is not visible in time. `"raise"`: the read fails. `"proceed"`: read
-    what is there, and log a warning."""
+    what is there, and count it. Together with `when_late = "primary"`, no read ever fails."""
     when_late: WhenLate = "wait"
     """What a read does while its replica lacks a write. `"primary"`: with Django, SQLAlchemy and
     pymongo, it goes to the primary. `"wait"`, and with other libraries: it waits."""

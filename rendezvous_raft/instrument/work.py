@@ -32,11 +32,13 @@ from rendezvous_raft.instrument import cluster
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
+from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.budgets import Budget, memory_of
+from rendezvous_raft.tracking.decision import RECENT_S
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.observations import Finding
-from rendezvous_raft.tracking.reads import RECENT_S, Budget, memory_of
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import Client
@@ -54,7 +56,7 @@ LATE = "Is a worker running, and was its job sent within `with work.expected():`
 ValueT = TypeVar("ValueT")
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
-_ids = IdFactory()
+_ids = IdFactory(now_ms=clock.time_ms)
 _log = logging.getLogger(__name__)
 
 
@@ -190,15 +192,15 @@ class Work:
         background.hurry()
         call = partial(_report, closes.client, session, jobs[0])
         report: Future[None] = background.run_in_thread(closes.client, call)
-        if closes.has_outage:
+        if closes.outage.is_known(session) or session.is_cluster_down:
             return
         # Some workers end their process after each job, without waiting for threads.
         if is_async:
-            await asyncio.wait([asyncio.wrap_future(report)], timeout=REPORT_S)
+            await asyncio.to_thread(wait, [report], REPORT_S)  # a frozen loop has no timeouts
         else:
             wait([report], REPORT_S)
         if not report.done():
-            closes.note_outage("the end of a job is not confirmed")
+            await closes.outage.check(cluster.closes(is_async=is_async).client, session)
         elif error := report.exception():
             _log.error("Readers wait for %s until they time out: %s", jobs[0], error)
 
@@ -226,12 +228,12 @@ class Work:
 
     async def _wait(self, session: Session, *, is_async: bool) -> bool:
         memory = memory_of(session)
-        budget, began_s = memory.other_budgets.setdefault(self.name, Budget()), time.monotonic()
+        budget, began_s = memory.other_budgets.setdefault(self.name, Budget()), clock.monotonic()
         deadline_s = began_s + self._timeout_s - budget.spent_s(began_s)
         try:
             problem = await self._first_problem(session, deadline_s, is_async=is_async)
         finally:
-            budget.charge(began_s, time.monotonic())
+            budget.charge(began_s, clock.monotonic())
             session.note_change()  # reads must ask for the writes of the workers
         if problem is None:
             return True
@@ -273,7 +275,7 @@ class Work:
             return None
         own = _jobs_in(request)  # a worker must not wait for its own job
         # A job that has failed must not delay each page for as long as the cookie lasts.
-        old_ms = int((time.time() - RECENT_S) * 1_000) if is_cookie else 0
+        old_ms = int((clock.time() - RECENT_S) * 1_000) if is_cookie else 0
         abandoned: list[str] = []
 
         def is_needed(job: str) -> bool:
@@ -288,7 +290,7 @@ class Work:
         young = set(named).difference(own, horizon.covered(named, horizon.as_digits(old_ms)))
         try:
             closes = cluster.closes(is_async=is_async)
-            await closes.wait(request, young, selects, deadline_s - time.monotonic())
+            await closes.wait(request, young, selects, deadline_s - clock.monotonic())
         except RendezvousError as error:
             return error
         if not abandoned:
@@ -310,9 +312,9 @@ def _jobs_in(session: Session) -> list[str]:
 
 def _report(client: Client, session: Session, job: str) -> None:
     """Closes the branch of a job, but only when readers can learn of the job's own writes."""
-    deadline_s, problem = time.monotonic() + PATIENCE_S, "some of its writes are not registered"
+    deadline_s, problem = clock.monotonic() + PATIENCE_S, "some of its writes are not registered"
     pause_s = PAUSE_S
-    while time.monotonic() < deadline_s:
+    while clock.monotonic() < deadline_s:
         try:
             with use_session(session):
                 required = [job, *session.unacknowledged][:REQUIRED_BRANCHES_MAX]

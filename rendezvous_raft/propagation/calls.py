@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from time import monotonic
 from typing import TYPE_CHECKING, Protocol
 
 from rendezvous_raft.context import (
@@ -25,8 +24,10 @@ from rendezvous_raft.context import (
     current_context,
     current_session,
 )
+from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
+from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
@@ -39,6 +40,8 @@ IN_REQUEST = "rendezvous.in_request"
 middleware then passes the call on, because both would keep a context of their own."""
 CONFIRMATION_S_MAX = 1.0
 """How long a call waits for confirmations if its context cannot carry all registrations."""
+ECHOED_MAX = 8
+"""If a call names more markers, its response leaves them out, to have room for the new ones."""
 POLL_S = 0.01
 """How often it looks."""
 
@@ -148,8 +151,11 @@ def _wait_for_room(session: Session) -> None:
 
 
 def _may_leave(session: Session) -> bool:
-    # During an outage, only the first message of a request waits.
-    return not session.is_registering or session.is_summarised or session.context.fits
+    if not session.is_registering:
+        return True
+    # Until an outage is known, only the first message of a request waits.
+    is_in_vain = session.is_summarised or session.is_cluster_down
+    return is_in_vain or session.context.fits
 
 
 def _fitting(session: Session, context: RendezvousContext) -> RendezvousContext:
@@ -196,6 +202,17 @@ def _read(headers: Headers, on_dropped: DropHook | None) -> tuple[RendezvousCont
     return context, bool(faults)
 
 
+def _lineage_for_caller(session: Session, lineage: Lineage, received: RendezvousContext) -> Lineage:
+    """Returns the lineage for a response. The caller still has all that it has sent or cut off."""
+    markers, unnamed, sent = lineage.markers, lineage.unnamed, received.lineage or Lineage()
+    if CUT_OFF in sent.unnamed and not session.has_learned_cut:
+        unnamed = tuple(one for one in unnamed if one != CUT_OFF)
+    if len(sent.markers) > ECHOED_MAX:
+        known = dict(sent.markers)
+        markers = tuple(one for one in markers if one[0] not in known)
+    return Lineage(markers, unnamed, (), lineage.replaced, lineage.uncommitted)
+
+
 class IncomingCall:
     """A call that a server has received.
 
@@ -229,7 +246,7 @@ class IncomingCall:
         self.session: Session | None = None
         """The request to which the call belongs. None: it belongs to none."""
         if self._received is not None:
-            self.session = Session(self._received)
+            self.session = Session.called(self._received)
         elif admission is not None:
             self.session = admission.of_call(is_damaged=is_damaged)
         elif start_request is not None:
@@ -278,11 +295,11 @@ class IncomingCall:
         context = session.context
         known = received.unacknowledged
         new = tuple(branch for branch in context.unacknowledged if branch not in known)
-        lineage = context.lineage and replace(context.lineage, earlier=())
         named = dict(received.lineage.markers) if received.lineage else {}
         has_new_markers = not session.markers.keys() <= named.keys()
         if not (new or has_new_markers) and context.min_revision == received.min_revision:
             return {}
+        lineage = context.lineage and _lineage_for_caller(session, context.lineage, received)
         answer = _fitting(session, replace(context, unacknowledged=new, lineage=lineage))
         if answer.unacknowledged == (UNCONFIRMED,) and self._on_dropped is not None:
             self._on_dropped("too_long")

@@ -33,6 +33,11 @@ def time_ns() -> int:
     return _time.clock_gettime_ns(_time.CLOCK_REALTIME)
 
 
+def time_ms() -> int:
+    """Returns the real milliseconds since 1970, as ids have them."""
+    return time_ns() // 1_000_000
+
+
 def time() -> float:
     """Returns the real seconds since 1970."""
     return time_ns() / 1e9

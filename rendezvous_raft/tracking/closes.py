@@ -7,7 +7,6 @@ decides, and a wait only fills the time until the next description.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -25,8 +24,9 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.flavors import resolved
-from rendezvous_raft.tracking.needs import ANSWER_S, OUTAGE_S
+from rendezvous_raft.tracking.outages import ANSWER_S, NO_ANSWER, Outage
 from rendezvous_raft.types import Status, Verdict
 
 if TYPE_CHECKING:
@@ -44,17 +44,7 @@ class Closes:
 
     def __init__(self, client: Client | AsyncClient) -> None:
         self.client: Any = client
-        self._outage: tuple[str, float] = "", 0.0
-        """Why the last call has failed, and when to try again."""
-
-    @property
-    def has_outage(self) -> bool:
-        """Whether a call has just used up its time without an answer."""
-        return time.monotonic() < self._outage[1]
-
-    def note_outage(self, cause: object) -> None:
-        """Notes such a call."""
-        self._outage = str(cause), time.monotonic() + OUTAGE_S
+        self.outage = Outage()
 
     async def wait(
         self,
@@ -76,17 +66,16 @@ class Closes:
         """
         if ANY_SERVICE in session.unnamed and {LOST, UNCONFIRMED} & set(session.unacknowledged):
             raise VisibilityUnknown("a context of this request was lost, or had no room")
-        if self.has_outage:
+        if self.outage.is_known(session):
             details = {"evidence": Reason.UNAVAILABLE.value}
-            raise VisibilityUnknown(f"no node answers: {self._outage[0]}", details=details)
-        began_s = time.monotonic()
+            raise VisibilityUnknown(NO_ANSWER, details=details)
+        began_s = clock.monotonic()
         try:
             with use_session(session):
                 required = sorted(set(named) - {UNCONFIRMED})
                 late = await self._first_open(session, required, selects, began_s + timeout_s)
         except RendezvousError as error:
-            if error.retryable and time.monotonic() - began_s >= ANSWER_S / 2:
-                self.note_outage(error)
+            await self.outage.note_failure(self.client, session, error, began_s)
             raise
         if late:
             raise DeadlineExceeded(f"the branch {late}", details={"evidence": Reason.TIMEOUT.value})
@@ -99,10 +88,10 @@ class Closes:
         deadline_s: float,
     ) -> str:
         """Says which branch is missing or open at the deadline. Empty: there is none."""
-        began_s = time.monotonic()
+        began_s = clock.monotonic()
         while True:
             some = required[:REQUIRED_BRANCHES_MAX]
-            timeout_s = max(deadline_s - time.monotonic(), ANSWER_S)
+            timeout_s = max(deadline_s - clock.monotonic(), ANSWER_S)
             branches, missing = await self._describe(session, some, timeout_s)
             required = missing + required[len(some) :]
             selected = [one for one in branches if selects(one)]
@@ -110,12 +99,12 @@ class Closes:
                 if required:
                     continue
                 return ""
-            if (left_s := deadline_s - time.monotonic()) <= 0:
+            if (left_s := deadline_s - clock.monotonic()) <= 0:
                 return _still_open(selected[0]) if selected else f"{missing[0]} is not registered"
             services = {one.service for one in selected}
             is_exact = not missing and len(selected) == sum(b.service in services for b in branches)
             services.update(horizon.split(one)[0][:-1] for one in missing)
-            pause_s = PAUSE_S_MAX if is_exact else PAUSE_S_MIN + (time.monotonic() - began_s) / 2
+            pause_s = PAUSE_S_MAX if is_exact else PAUSE_S_MIN + (clock.monotonic() - began_s) / 2
             with suppress(DeadlineExceeded, RequestNotFound, UnknownName):  # see the next round
                 await resolved(
                     self.client.wait_request(

@@ -6,12 +6,11 @@ the context may lack, and the monitors vouch for writes that the reader cannot c
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.client.evidence import Reason, reason_of
 from rendezvous_raft.context import FIRST_REVISION, LOST, Session, use_session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
 from rendezvous_raft.context.session import is_placeholder
@@ -21,14 +20,18 @@ from rendezvous_raft.errors import (
     RendezvousError,
     RequestExpired,
     RequestNotFound,
+    Unavailable,
     UnknownName,
     VisibilityUnknown,
 )
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import resolved
-from rendezvous_raft.tracking.sources import Absence, Rule
+from rendezvous_raft.tracking.outages import ANSWER_S, NO_ANSWER, Outage
+from rendezvous_raft.tracking.sources import Absence, Rule, policy_of
 from rendezvous_raft.tracking.writes import ledger
 from rendezvous_raft.types import Verdict
 
@@ -36,10 +39,8 @@ if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
     from rendezvous_raft.client.results import BranchDescription
 
-ANSWER_S = 1.0
-"""How long a read waits for a node if it can do without."""
-OUTAGE_S = 5.0
-"""How long such reads then do not ask."""
+REQUEST_OUTAGE_S = 60.0
+"""How long a request does not ask again after a call without an answer."""
 GLANCE_S = 0.001
 """The timeout of a wait that only asks for the state."""
 AGAIN_S = 0.25
@@ -80,8 +81,7 @@ class Cluster:
     def __init__(self, client: Client | AsyncClient, *, is_async: bool) -> None:
         self.client: Any = client
         self.is_async = is_async
-        self.asked = Asked()
-        """Only its outage is used."""
+        self.outage = Outage()
         self.known_services: set[str] = set()
         """Those whose name a wait has accepted. Only a wait reports a mistyped one."""
 
@@ -191,6 +191,19 @@ class Needs:
             )
         return self.error
 
+    def gap_of(self, error: RendezvousError) -> Gap:
+        """Returns the gap that the result of `doubt` or `wait_for_monitors` stands for."""
+        if error is self.error and self.is_complete and not self.is_mistaken:
+            return Gap.NO_NODE
+        if reason_of(error) is None:
+            return Gap.REFUSED
+        is_cut = self._cluster is None and CUT_OFF in self.session.unnamed
+        return Gap.OVERFLOW if is_cut else Gap.UNKNOWN
+
+    def names(self, branch_ids: Iterable[str]) -> bool:
+        """Returns whether all these branches are markers of the context."""
+        return all(one in self._named for one in branch_ids)
+
     @property
     def is_mistaken(self) -> bool:
         """Whether the node has refused the names of the rule."""
@@ -201,17 +214,20 @@ class Needs:
     async def ask(self, left_s: float, *, is_blocked: bool) -> None:
         """Learns the branches of the service from a node, unless a recent answer has them."""
         session, key = self.session, (self.session.identity, self._rule.service)
-        if not self.has_node or LOST in self._required or time.monotonic() < self._again_s:
+        if not self.has_node or LOST in self._required or clock.monotonic() < self._again_s:
             return
         known = self._answer = self._asked.answers.get(key)
         is_current = known and session.min_revision and session.others_revision <= known.revision
         if known and is_current and self._required <= known.required and not is_blocked:
             return
-        self._again_s = time.monotonic() + AGAIN_S
-        timeout_s = ANSWER_S if self.is_complete else max(left_s, ANSWER_S)
+        self._again_s = clock.monotonic() + AGAIN_S
+        assert self._cluster is not None  # noqa: S101 - for the type checker
+        outage = self._cluster.outage
+        timeout_s = outage.patience_s(session) if self._can_do_without() else max(left_s, ANSWER_S)
         answer = self._answer = await self._call(self._describe, timeout_s)
-        if answer is None or self._cluster is None:
+        if answer is None:
             return
+        outage.end(session)
         if known is not None:
             answer.closed |= known.closed
         is_unchecked = self._rule.service not in self._cluster.known_services
@@ -238,42 +254,44 @@ class Needs:
         if known and 0 < session.min_revision <= known.revision and required <= known.required:
             return None  # visible data stays visible (V4)
         self.is_complete = False
-        began_s, timeout_s = time.monotonic(), max(left_s, min(self._rule.timeout, GLANCE_S))
+        began_s, timeout_s = clock.monotonic(), max(left_s, min(self._rule.timeout, GLANCE_S))
         if self._has_outage():
             return self.error
         try:
             revision = await self._granted(timeout_s, continues=False)
         except RendezvousError as error:
-            self._note_failure(error, began_s)
+            await self._note_failure(error, began_s)
             return error
         self._asked.answers[key] = Answer(revision, required)
         return None
 
     async def _call(self, function: Any, timeout_s: float, **options: Any) -> Any:
         """Returns the result of a call to the node, or notes its error and returns None."""
-        began_s = time.monotonic()
+        began_s = clock.monotonic()
         try:
             if not self._has_outage():
                 return await function(timeout_s, **options)
         except RendezvousError as error:
-            self._note_failure(error, began_s)
+            await self._note_failure(error, began_s)
         self._answer = None
         return None
 
     def _has_outage(self) -> bool:
         assert self._cluster is not None  # noqa: S101 - for the type checker
-        for asked in (self._asked, self._cluster.asked)[: 1 + self.is_complete]:
-            if time.monotonic() < asked.outage_until_s:
-                self.error = asked.outage
+        if clock.monotonic() < self._asked.outage_until_s:
+            self.error = self._asked.outage
+        elif self._can_do_without() and self._cluster.outage.is_known(self.session):
+            self.error = Unavailable(NO_ANSWER)
         return self.error is not None
 
-    def _note_failure(self, error: RendezvousError, began_s: float) -> None:
+    def _can_do_without(self) -> bool:
+        return self.is_complete or policy_of(self._rule).never_fails
+
+    async def _note_failure(self, error: RendezvousError, began_s: float) -> None:
         assert self._cluster is not None  # noqa: S101 - for the type checker
-        self.error, now_s = error, time.monotonic()
-        if now_s - began_s >= ANSWER_S / 2 and error.retryable and not _is_late(error):
-            process = self._cluster.asked
-            process.outage, process.outage_until_s = error, now_s + OUTAGE_S
-            self._asked.outage, self._asked.outage_until_s = error, now_s + 12 * OUTAGE_S
+        self.error, cluster, asked = error, self._cluster, self._asked
+        if await cluster.outage.note_failure(cluster.client, self.session, error, began_s):
+            asked.outage, asked.outage_until_s = error, clock.monotonic() + REQUEST_OUTAGE_S
 
     async def _wait(self, timeout_s: float, *, continues: bool) -> bool:
         assert self._cluster is not None  # noqa: S101 - for the type checker

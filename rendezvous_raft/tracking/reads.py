@@ -1,39 +1,50 @@
-"""Decides when a read may go ahead. The server that is read is the witness.
+"""Gathers the evidence for a read. The server that is read is the witness.
 
 1. The request has no write for the data of this server: read, without any call.
 2. This connection leads to the primary that has committed the writes: read.
 3. Look for their markers on the connection, in the snapshot of the read. One look serves the rest
    of the request.
-4. They are missing: move the read to the primary if the rule says so, or else wait and look again.
+4. They are missing: name the gap, and do what `decision.py` says: wait, move, proceed or fail.
 
-The time for waiting is one budget for the whole request. After it, the policy decides.
+The time for waiting and moving is one budget for the whole request.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress as ignore
+from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import Session, current_session
-from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
+from rendezvous_raft.context import UNCONFIRMED, Session, current_session
+from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
+from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import observations
-from rendezvous_raft.tracking.blocks import suppressed
+from rendezvous_raft.tracking import observations, problems
+from rendezvous_raft.tracking.blocks import suppress, suppressed
+from rendezvous_raft.tracking.budgets import Budget, Memory, memory_of
+from rendezvous_raft.tracking.decision import Action, Evidence, Gap, Policy, Timing, decide
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.needs import Asked, Cluster, Needs
 from rendezvous_raft.tracking.observations import Finding
-from rendezvous_raft.tracking.sources import LOOK_MAX, Absence, Rule, Source, StaleSnapshot, Witness
+from rendezvous_raft.tracking.sources import (
+    LOOK_MAX,
+    Absence,
+    MissingTable,
+    Rule,
+    Source,
+    Witness,
+    policy_of,
+)
 from rendezvous_raft.tracking.writes import ledger
 
 if TYPE_CHECKING:
@@ -49,64 +60,17 @@ LATE_S = 0.5
 """How long the reads of a request stay on the primary before they try their replica again."""
 FREE_S = 0.1
 """A shorter wait is ordinary replication. It does not bring a long request closer to an error."""
-RENEWAL_S = 60.0
-"""After this time, a request that lasts, such as a websocket, gets a new budget."""
-RECENT_S = 60.0
-"""A read that would rather move does not wait for an older write in a cookie."""
-WARNED_MAX = 1_000
-"""Servers of which a process remembers that it has warned."""
-UNWATCHED = "The monitors have found it. If the server is a replica, add it to their endpoints"
 
+_NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
 _log = logging.getLogger(__name__)
 _moves: Counter[str] = Counter()
-_warned: set[str] = set()
+_overdue = problems.Recent()
+"""A hash of each server and markers of a cookie for which a page has waited in vain."""
 
 
 def moved_reads() -> dict[str, int]:
     """Returns for each service how many reads this process has moved to a primary."""
     return dict(_moves)
-
-
-class Budget:
-    """The time that a request has spent waiting. Waits that overlap count once."""
-
-    __slots__ = ("_counted_until_s", "_renewal_s", "_spent_s")
-
-    def __init__(self) -> None:
-        self._spent_s = self._counted_until_s = self._renewal_s = 0.0
-
-    def spent_s(self, now_s: float) -> float:
-        """Returns what a read that begins now finds used up."""
-        return self._spent_s if now_s < self._renewal_s else 0.0
-
-    def charge(self, began_s: float, now_s: float) -> None:
-        """Adds a wait that has ended."""
-        if began_s >= self._renewal_s:
-            self._spent_s, self._renewal_s = 0.0, now_s + RENEWAL_S
-        self._spent_s += now_s - max(began_s, self._counted_until_s)
-        self._counted_until_s = now_s
-
-
-@dataclass(slots=True)
-class Memory:
-    """What the reads of one request share."""
-
-    budget: Budget = field(default_factory=Budget)
-    cookie_budget: Budget = field(default_factory=Budget)
-    """Used where a read can fail, so that a cookie cannot be the cause."""
-    asked: Asked = field(default_factory=Asked)
-    witnesses: dict[str, Witness] = field(default_factory=dict)
-    """For sources without one, by server."""
-    other_budgets: dict[str, Budget] = field(default_factory=dict)
-    """For each kind of work by its name, and for holds under the empty name."""
-    has_warned: bool = False
-
-
-def memory_of(session: Session) -> Memory:
-    """Returns what the reads of a request share."""
-    if session.reads is None:
-        session.reads = Memory()
-    return cast("Memory", session.reads)
 
 
 class Reader:
@@ -163,9 +127,9 @@ class Reader:
                 elif await read.wait(source):
                     return True
                 if decides and read.problems:
-                    read.decide()
+                    read.conclude()
         if decides and source and source.snapshot and not source.snapshot.is_taken:
-            source.snapshot.taken_s = time.monotonic()
+            source.snapshot.taken_s = clock.monotonic()
         return False
 
     def sufficient_markers(self, session: Session, rule: Rule) -> list[str] | None:
@@ -267,6 +231,7 @@ class _Looks:
         """Why the last look has failed."""
         self.may_recover = False
         """Whether that look was the first in a row to fail, and has only lost its connection."""
+        self._has_lost: bool | None = None
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether this server has taken one of the writes from this process."""
@@ -304,7 +269,7 @@ class _Looks:
             self.failure = error
             self.may_recover = isinstance(error, ConnectionError) and not had_failed
             absent = dict.fromkeys(self._not_committed_here(missing), Absence.NO_LOOK)
-            if absent and not isinstance(error, RuntimeError):
+            if absent and not isinstance(error, RuntimeError | MissingTable):
                 _warn_once(self._source.server, error)
         finally:
             suppressed.reset(token)
@@ -321,6 +286,21 @@ class _Looks:
             return dict.fromkeys(shown, Absence.NO_LOOK)
         self.found.clear()
         return dict.fromkeys(shown, Absence.LATE)
+
+    async def has_lost(self, branch_ids: Iterable[str]) -> bool:
+        """See `Source.has_lost`. A read asks once."""
+        if self._has_lost is None:
+            self._has_lost, ask = self.witness.is_primary, self._source.has_lost
+            if ask is not None and not self._has_lost:
+                with ignore(Exception), suppress():  # tidy: allow swallowing: the read then waits
+                    self._has_lost = await ask(self._rule, list(branch_ids)[:LOOK_MAX])
+        return self._has_lost
+
+    def gap_without_look(self) -> Gap:
+        """Returns why the connection has said nothing about a write."""
+        if isinstance(self.failure, RuntimeError) or not self._rule.trust_connection:
+            return Gap.CANNOT_LOOK
+        return Gap.LOOK_FAILED if self.failure and not self.may_recover else Gap.UNCONFIRMED
 
     @property
     def _server(self) -> str | None:
@@ -357,6 +337,14 @@ class _Looks:
         return absent
 
 
+class _Problem(NamedTuple):
+    """A request for whose writes a read has no evidence, and waits no longer."""
+
+    needs: Needs
+    gap: Gap
+    error: RendezvousError
+
+
 class _Read:
     """One read of the data of one rule."""
 
@@ -373,8 +361,8 @@ class _Read:
         self._decides = decides
         self._memory: Memory = session.reads
         self._proceeds = session.proceeds or rule.on_timeout == "proceed"
-        self._began_s = time.monotonic()
-        self._has_paused = False
+        self._began_s = clock.monotonic()
+        self._has_paused = self._has_tried_move = self._is_last_chance = False
         self._earlier = earlier = session.earlier
         requests = (session, *earlier.sessions) if earlier else (session,)
         self._needs = [
@@ -382,8 +370,7 @@ class _Read:
             for one in requests
             if not one.is_blank
         ]
-        self.problems: list[tuple[Needs, RendezvousError]] = []
-        """The requests for whose writes the read has no evidence."""
+        self.problems: list[_Problem] = []
 
     async def wait(self, source: Source) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
@@ -400,16 +387,21 @@ class _Read:
             while blocked := await self._round(source, looks, pending):
                 await self._pause(blocked)
                 pending = blocked
+            if source.snapshot is not None:
+                lacking = {one.needs for one in self.problems}
+                for needs in (one for one in self._needs if one not in lacking):
+                    source.snapshot.covered.update(needs.wanted(in_snapshot=True))
+            for needs in self._needs:
+                if doubt := needs.doubt():
+                    gap = needs.gap_of(doubt)
+                    if not (doubt is needs.error and needs.is_complete):
+                        await self._act(source, looks, needs, self._evidence(needs, gap))
+                    self.problems.append(_Problem(needs, gap, doubt))
         except _Moved:
             _count_move(self._rule.service)
             return True
         finally:
             self._charge()
-        if source.snapshot is not None:
-            lacking = {needs for needs, _ in self.problems}
-            for needs in (one for one in self._needs if one not in lacking):
-                source.snapshot.covered.update(needs.wanted(in_snapshot=True))
-        self.problems += [(one, doubt) for one in self._needs if (doubt := one.doubt())]
         is_lasting = self._rule.trust_connection and not (
             looks.witness.is_pooled or source.snapshot
         )
@@ -425,25 +417,28 @@ class _Read:
             if key not in given_up and (
                 error := await needs.wait_for_monitors(self._left_s(needs))
             ):
-                self.problems.append((needs, error))
+                self.problems.append(_Problem(needs, needs.gap_of(error), error))
                 given_up.add(key)
-        self._has_paused = time.monotonic() - self._began_s > FREE_S
+        self._has_paused = clock.monotonic() - self._began_s > FREE_S
         self._charge()
 
-    def decide(self) -> None:
+    def conclude(self) -> None:
         """Raises the first problem that the policy does not accept, or else counts the read."""
         reasons = []
-        for needs, error in self.problems:
+        for needs, gap, error in self.problems:
             reason = evidence.reason_of(error)
-            if self._is_cookie(needs):
-                reason = Reason.COOKIE
-            elif self._session.proceeds or (error is needs.error and self._is_optional(needs)):
-                reason = reason or Reason.UNAVAILABLE
-            elif reason is None or not (self._proceeds or reason is Reason.UNWATCHED_SERVER):
+            if decide(self._evidence(needs, gap), self._policy(), _NO_TIME) is Action.FAIL:
+                if gap in problems.REMEDIES:
+                    error.add_note(problems.REMEDIES[gap])
                 raise error
-            reasons.append(reason)
-        warning = str(self.problems[0][1]).removeprefix("nothing was read: ")
-        evidence.count(reasons[0], "" if self._memory.has_warned else warning)
+            reasons.append(Reason.COOKIE if self._is_cookie(needs) else reason)
+        _, gap, error = self.problems[0]
+        warning = str(error).removeprefix("nothing was read: ")
+        is_news = not self._memory.has_warned
+        if gap in problems.REMEDIES:
+            warning += f". {problems.REMEDIES[gap]}. Further such reads are only counted"
+            is_news = problems.reported.add((gap, self._rule.service))
+        evidence.count(reasons[0] or Reason.UNAVAILABLE, warning if is_news else "")
         self._memory.has_warned = True
 
     async def _round(
@@ -452,8 +447,11 @@ class _Read:
         """Looks once. Returns the requests that still block the read, each with its blockers."""
         by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
-        if time.monotonic() < looks.witness.late_until_s:
-            await self._try_primary(source, looks.late(looks.unknown(wanted), wanted))
+        until_s = looks.witness.late_until_s
+        if until_s and clock.monotonic() < until_s and self._rule.when_late == "primary":
+            late = looks.late(looks.unknown(wanted), wanted)
+            if late and await self._move(source, late, max(map(self._left_s, pending))):
+                raise _Moved
         absent = await looks.absent(wanted) or await looks.hold(wanted)
         if not (absent or any(one.needs_wait for one in pending)):
             return {}
@@ -461,38 +459,89 @@ class _Read:
         for needs, own in by_request.items():
             lacking = {one: absent[one] for one in own if one in absent}
             if looks.in_snapshot and (stale := list(filter(needs.has_marker, lacking))):
-                self.problems.append((needs, _stale(source, stale[0])))
+                error = problems.stale(source.server, stale[0])
+                self.problems.append(_Problem(needs, Gap.OLD_SNAPSHOT, error))
             elif (blockers := needs.blockers(lacking)) or needs.needs_wait:
                 blocked[needs] = {one: lacking[one] for one in blockers}
             else:
                 self._note_unwatched(source, looks, needs, lacking)
-        if late := looks.late([one for own in blocked.values() for one in own], wanted):
-            await self._try_primary(source, late, looks.witness)
         for needs, lacking in list(blocked.items()):
-            if error := self._end_of_patience(source, looks, needs, lacking):
-                self.problems.append((needs, error))
-                del blocked[needs]
+            gap = await self._gap(source, looks, needs, lacking)
+            has_monitors = needs.has_node and Absence.LATE not in lacking.values()
+            known = self._evidence(needs, gap, has_monitors=has_monitors)
+            origins = {one: wanted[one] for one in lacking}
+            if await self._act(source, looks, needs, known, origins) is not Action.WAIT:
+                self._give_up(source, looks, needs, gap, blocked.pop(needs))
         return blocked
 
-    async def _try_primary(
-        self, source: Source, late: Mapping[str, str], witness: Witness | None = None
-    ) -> None:
-        rule, now_s = self._rule, time.monotonic()
-        if not (source.move and late and rule.when_late == "primary") or source.snapshot:
-            return
-        budgets = self._memory.budget, self._memory.cookie_budget
-        waited_s = sum(one.spent_s(self._began_s) for one in budgets) + now_s - self._began_s
-        is_due = witness is None or waited_s >= rule.primary_after or self._is_last_round()
-        if is_due and await source.move(rule, late, max(map(self._left_s, self._needs))):
-            if witness is not None:
-                witness.late_until_s = now_s + LATE_S
-            raise _Moved
+    async def _gap(
+        self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
+    ) -> Gap:
+        """Returns why these branches block the read."""
+        if needs.is_mistaken:
+            return Gap.REFUSED
+        awaited = [one for one in lacking if not self._waits_for_us(needs, one)]
+        if awaited == [UNCONFIRMED]:
+            return Gap.OVERFLOW
+        if lacking and isinstance(looks.failure, MissingTable) and needs.names(lacking):
+            return Gap.NO_TABLE
+        if lacking and not awaited:
+            return Gap.UNCOMMITTED
+        if all(lacking[one] is Absence.NO_LOOK for one in awaited):
+            return looks.gap_without_look()
+        is_committed = needs.names(awaited) and not needs.session.others_open
+        # Ordinary lag is not worth a question to the server.
+        if is_committed and _age_s(awaited) > FREE_S and await looks.has_lost(awaited):
+            return Gap.LOST
+        is_overdue = self._is_cookie(needs) and hash((source.server, *lacking)) in _overdue
+        return Gap.OVERDUE if is_overdue else Gap.LATE
+
+    def _waits_for_us(self, needs: Needs, branch_id: str) -> bool:
+        """Returns whether the transaction of a marker stays open while this read waits."""
+        if self._is_cookie(needs):
+            return ledger.is_left_open(branch_id, is_async=self._is_async)
+        return branch_id in needs.session.callers_open
+
+    async def _act(
+        self,
+        source: Source,
+        looks: _Looks,
+        needs: Needs,
+        known: Evidence,
+        origins: Mapping[str, str | None] | None = None,
+    ) -> Action:
+        """Returns the decision for a read that stays on its server, or raises `_Moved`."""
+        origins = origins or {}
+        policy, timing = self._policy(), self._timing(needs, origins)
+        staying = decide(known, policy, timing)
+        self._is_last_chance = staying is not decide(
+            known, policy, replace(timing, has_paused=True)
+        )
+        if decide(replace(known, can_move=self._can_move(source)), policy, timing) is Action.MOVE:
+            late = looks.late(origins, origins)
+            if await self._move(source, late, timing.left_s):
+                looks.witness.late_until_s = clock.monotonic() + LATE_S
+                raise _Moved
+            # A primary that lacks the markers is still the best place for a counted read.
+            is_last_resort = late and staying is Action.PROCEED
+            if is_last_resort and await self._move(source, {}, self._left_s(needs)):
+                raise _Moved
+        return staying
+
+    def _can_move(self, source: Source) -> bool:
+        return source.move is not None and not source.snapshot and self._rule.trust_connection
+
+    async def _move(self, source: Source, late: Mapping[str, str], left_s: float) -> bool:
+        if source.move is None or not self._can_move(source):
+            return False
+        self._has_tried_move = True
+        return await source.move(self._rule, late, left_s)
 
     async def _pause(self, blocked: Mapping[Needs, Mapping[str, Absence]]) -> None:
         """Lets time pass: in a wait at the node if the monitors can end it, or else asleep."""
         self._has_paused = True
-        left_s = max(min(map(self._left_s, blocked)), 0.0)
-        pause_s = PAUSE_SHARE * (time.monotonic() - self._began_s)
+        left_s = 0.0 if self._is_last_chance else max(min(map(self._left_s, blocked)), 0.0)
+        pause_s = PAUSE_SHARE * (clock.monotonic() - self._began_s)
         pause_s = min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
         for needs, lacking in blocked.items():
             if needs.has_node and Absence.LATE not in lacking.values():
@@ -502,50 +551,40 @@ class _Read:
                     timeout_s = max(min(pause_s, left_s), PAUSE_S_MIN)
                     await needs.wait(timeout_s, continues=pause_s < left_s)
                 return
-        await resolved((asyncio.sleep if self._is_async else time.sleep)(min(pause_s, left_s)))
+        await resolved((clock.sleep_async if self._is_async else time.sleep)(min(pause_s, left_s)))
         for needs in blocked:
             if needs.may_have_more(is_on_primary=False):
                 await needs.ask(left_s, is_blocked=True)
 
-    def _end_of_patience(
-        self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
-    ) -> RendezvousError | None:
-        """Returns the error of a request for whose writes the read does not wait any longer."""
+    def _give_up(
+        self, source: Source, looks: _Looks, needs: Needs, gap: Gap, lacking: Mapping[str, Absence]
+    ) -> None:
+        """Notes the problem of a request for whose writes the read does not wait any longer."""
         first = next(iter(lacking), "of a request that the cluster no longer holds")
-        is_blind = bool(lacking) and set(lacking.values()) == {Absence.NO_LOOK}
-        # A look that has failed, as for a missing table, is repeated only to avoid an error.
-        is_final = isinstance(looks.failure, RuntimeError) or (
-            looks.failure is not None
-            and not looks.may_recover
-            and (self._proceeds or self._is_cookie(needs))
-        )
-        can_look = self._rule.trust_connection and not is_final
-        is_old = (
-            self._is_cookie(needs)
-            and self._rule.when_late == "primary"
-            and len(horizon.covered(lacking, _id_time(RECENT_S))) == len(lacking)
-        )
-        if needs.is_mistaken:
-            return needs.error
-        # The monitors get one chance, however little time is left.
-        has_chance = (
-            needs.has_node and Absence.LATE not in lacking.values() and not self._has_paused
-        )
-        has_time = has_chance or (self._left_s(needs) > 0 and not is_old)
-        if has_time and (needs.has_node or can_look or not is_blind):
-            return None
-        if is_blind and not needs.has_node:
-            cause = needs.error or looks.failure
-            return VisibilityUnknown(
-                f"nothing was read: {source.server} cannot show the write {first}: {cause}",
-                details={"evidence": (Reason.UNAVAILABLE if needs.error else Reason.CANNOT_KNOW)},
+        is_blind = set(lacking.values()) == {Absence.NO_LOOK}
+        limit_s, has_time = self._limit_s(needs), self._left_s(needs) > 0
+        if gap is Gap.REFUSED and needs.error:
+            error = needs.error
+        elif is_blind and (not needs.has_node or (looks.failure and has_time)):
+            reason = Reason.UNAVAILABLE if needs.error else Reason.CANNOT_KNOW
+            error = problems.unseen(source.server, first, needs.error or looks.failure, reason)
+        else:
+            detail = (
+                ""
+                if has_time
+                else (
+                    f", and the request has used up its {limit_s:g} s for the writes of"
+                    f" {self._rule.service}"
+                )
             )
-        return DeadlineExceeded(
-            f"nothing was read: {source.server} lacks the write {first}, and the request has used"
-            f" up its {self._limit_s(needs):g} s for the writes of {self._rule.service}"
-            + (f". {UNWATCHED}" if needs.is_closed(first) else ""),
-            details={"evidence": Reason.TIMEOUT.value},
-        )
+            if gap is not Gap.LOST and needs.is_closed(first):
+                detail += f". {problems.UNWATCHED}"
+            error = problems.missing(source.server, first, detail)
+        # The age keeps a context from spoiling the wait for a write that is yet to be made.
+        if gap is Gap.LATE and self._is_cookie(needs) and _age_s(lacking) >= limit_s:
+            _overdue.add(hash((source.server, *lacking)))
+            gap = Gap.OVERDUE
+        self.problems.append(_Problem(needs, gap, error))
 
     def _note_unwatched(
         self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
@@ -554,17 +593,24 @@ class _Read:
         if unclear := [one for one in lacking if lacking[one] is Absence.UNCLEAR]:
             if self._decides:  # or the wait that follows would not count the read
                 looks.witness.foreign.update(unclear)
-            problem = VisibilityUnknown(
-                f"{source.server} lacks the write {unclear[0]}. {UNWATCHED}. If it has other data,"
-                " leave it out of `servers` in the rule",
-                details={"evidence": Reason.UNWATCHED_SERVER.value},
-            )
-            self.problems.append((needs, problem))
+            error = problems.unwatched(source.server, unclear[0])
+            self.problems.append(_Problem(needs, Gap.UNWATCHED, error))
 
-    @staticmethod
-    def _is_optional(needs: Needs) -> bool:
-        """Returns whether the named markers decide, because the node could only have added some."""
-        return needs.is_complete and not needs.is_mistaken
+    def _evidence(self, needs: Needs, gap: Gap, *, has_monitors: bool = False) -> Evidence:
+        return Evidence(gap=gap, is_cookie=self._is_cookie(needs), has_monitors=has_monitors)
+
+    def _policy(self) -> Policy:
+        return policy_of(self._rule, request_proceeds=self._session.proceeds)
+
+    def _timing(self, needs: Needs, lacking: Iterable[str]) -> Timing:
+        budgets, began_s = (self._memory.budget, self._memory.cookie_budget), self._began_s
+        return Timing(
+            limit_s=self._limit_s(needs),
+            left_s=self._left_s(needs),
+            waited_s=sum(one.spent_s(began_s) for one in budgets) + clock.monotonic() - began_s,
+            age_s=_age_s(lacking),
+            has_paused=self._has_paused,
+        )
 
     def _is_passed_on(self, request: Session) -> bool:
         """Returns whether these are a cookie's markers from a context, without their requests.
@@ -579,9 +625,6 @@ class _Read:
         is_earlier = needs.session is not self._session and self._earlier is not None
         return is_earlier and self._earlier is not None and self._earlier.patience_s is not None
 
-    def _is_last_round(self) -> bool:
-        return any(self._left_s(one) <= 0 for one in self._needs)
-
     def _limit_s(self, needs: Needs) -> float:
         patience_s = self._earlier.patience_s if self._earlier and self._is_cookie(needs) else None
         return self._rule.timeout if patience_s is None else patience_s
@@ -591,13 +634,13 @@ class _Read:
         return self._memory.cookie_budget if is_apart else self._memory.budget
 
     def _left_s(self, needs: Needs) -> float:
-        spent_s = self._budget(needs).spent_s(self._began_s) + time.monotonic() - self._began_s
+        spent_s = self._budget(needs).spent_s(self._began_s) + clock.monotonic() - self._began_s
         return self._limit_s(needs) - spent_s
 
     def _charge(self) -> None:
-        if not self._has_paused:
+        if not (self._has_paused or self._has_tried_move):
             return
-        now_s = time.monotonic()
+        now_s = clock.monotonic()
         is_free = now_s - self._began_s < FREE_S and not (self._proceeds or self.problems)
         if not is_free or self._rule.primary_after:
             for budget in {self._budget(one) for one in self._needs}:
@@ -618,21 +661,17 @@ def _compare(origin: str, here: str) -> Absence:
 
 def _id_time(age_s: float) -> str:
     """Returns the time in an id of this age. It selects a policy, and is never evidence."""
-    return horizon.as_digits(int((time.time() - age_s) * 1_000))
+    return horizon.as_digits(int((clock.time() - age_s) * 1_000))
 
 
-def _stale(source: Source, branch_id: str) -> StaleSnapshot:
-    return StaleSnapshot(
-        f"nothing was read: the transaction on {source.server} does not show the write"
-        f" {branch_id}, because its snapshot is older. Begin a new transaction, or use READ"
-        " COMMITTED",
-        details={"evidence": Reason.OLD_SNAPSHOT.value},
-    )
+def _age_s(branch_ids: Iterable[str]) -> float:
+    """Returns the age of the youngest id, or 0 if an id has no time. It is never evidence."""
+    ulids = [horizon.split(one)[1] for one in branch_ids]
+    return clock.time() - horizon.time_ms(max(ulids)) / 1_000 if ulids and all(ulids) else 0.0
 
 
 def _warn_once(server: str, error: Exception) -> None:
-    if server not in _warned and len(_warned) < WARNED_MAX:
-        _warned.add(server)
+    if problems.reported.add((Gap.LOOK_FAILED, server)):
         _log.warning("Cannot look for markers on %s: %s", server, error)
 
 

@@ -14,6 +14,7 @@ from contextvars import Context
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.problems import reported
 
 RETRIES_MAX = 10_000
 """Failed markers of one server that wait for another attempt."""
@@ -60,7 +61,7 @@ class Retries:
             has_worker = place in self._queues
             queue = self._queues.setdefault(place, deque(maxlen=RETRIES_MAX))
             if len(queue) == RETRIES_MAX:
-                _log.error(MARKER_LOST, branch_id, error)
+                _report_loss(server, branch_id, error)
                 return
             queue.append((branch_id, clock.monotonic() + RETRY_S, retry))
         if has_worker:
@@ -105,12 +106,18 @@ class Retries:
                     pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
                     await resolved(sleep(pause_s))
                     continue
-                _log.error(MARKER_LOST, branch_id, error)
+                _report_loss(place[0], branch_id, error)
             with self._lock:
                 queue.popleft()
                 if not queue:
                     del self._queues[place]
                     return
+
+
+def _report_loss(server: str, branch_id: str, error: BaseException | None) -> None:
+    """Logs the first of the markers that a server refuses for one reason."""
+    if reported.add((MARKER_LOST, server, type(error))):
+        _log.error(MARKER_LOST, branch_id, error)
 
 
 retries = Retries()

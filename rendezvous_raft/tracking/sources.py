@@ -10,6 +10,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import DeadlineExceeded
+from rendezvous_raft.tracking.decision import Policy
 from rendezvous_raft.tracking.waits import WaitBeforeRead
 
 LOOK_MAX = 500
@@ -42,8 +43,22 @@ class Rule(Protocol):
     def gate(self, region: str = "") -> WaitBeforeRead: ...
 
 
+def policy_of(rule: Rule, *, request_proceeds: bool = False) -> Policy:
+    """Returns the settings of a rule that decide a read."""
+    return Policy(
+        rule_proceeds=rule.on_timeout == "proceed",
+        request_proceeds=request_proceeds,
+        prefers_primary=rule.when_late == "primary",
+        primary_after_s=rule.primary_after,
+    )
+
+
 class StaleSnapshot(DeadlineExceeded):
     """A transaction cannot see a write that its request needs. Roll it back and repeat it."""
+
+
+class MissingTable(LookupError):
+    """A server has no table of markers."""
 
 
 class Absence(Enum):
@@ -77,6 +92,8 @@ class Witness:
     def __init__(self, identity: str = "", *, is_direct: bool = True, lasts: bool = False) -> None:
         self.identity = identity
         self.is_direct = is_direct
+        self.is_primary = False
+        """Whether the server is known to receive its data from no other one."""
         self.is_pooled = False
         """Whether each transaction may reach another server. See `Source.hold`."""
         self.found: set[str] = set()
@@ -136,8 +153,8 @@ class Source:
     server: str
     """`host:port/database`, for messages."""
     look: Look
-    """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed, and
-    `ConnectionError` if the next one gets a new connection."""
+    """Looks on the connection of the read. Raises `RuntimeError` if no attempt can succeed,
+    `ConnectionError` if the next one gets a new connection, and `MissingTable`."""
     origin: Callable[[], str | Awaitable[str]] | None = None
     """Returns `servers/database`, a text that a primary shares with its replicas."""
     snapshot: Snapshot | None = None
@@ -153,3 +170,5 @@ class Source:
     It gets a rule, the origin of each late marker, and the seconds that the request has left. As a
     last resort, it may get no marker and no time. A repeated False is cheap. After True, the read
     passes `Reader.wait` on the primary, with a source that cannot move."""
+    has_lost: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
+    """Gets a rule and missing markers. Returns True if replication is unlikely to bring them."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import time
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress as ignore
@@ -31,10 +31,13 @@ from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import LOCATOR_BYTES_MAX
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.protocol.shard_map import with_hint
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import problems
 from rendezvous_raft.tracking.blocks import is_confirming, suppress
+from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.retries import retries
-from rendezvous_raft.tracking.sources import LOOK_MAX, Look, Rule, Witness
+from rendezvous_raft.tracking.sources import LOOK_MAX, Look, MissingTable, Rule, Witness
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
@@ -47,7 +50,7 @@ UNREPLACED_MAX = 3
 CLOCK_ERROR_MS_MAX = 60_000
 """How far the time in an id may differ from the clock of its server."""
 
-_ids = IdFactory()
+_ids = IdFactory(now_ms=clock.time_ms)
 _failures: Counter[str] = Counter()
 
 
@@ -62,7 +65,7 @@ class ServerClock:
     __slots__ = ("_first_ms", "_offset_ms")
 
     def __init__(self, now_ms: int | None = None) -> None:
-        self._offset_ms = None if now_ms is None else now_ms - time.monotonic_ns() // 1_000_000
+        self._offset_ms = None if now_ms is None else now_ms - clock.monotonic_ns() // 1_000_000
         self._first_ms = 0
 
     def stay_after(self, latest_horizon: str) -> None:
@@ -77,10 +80,10 @@ class ServerClock:
 
     def now_ms(self) -> int:
         """Returns the time of this machine, unless that of the server is far from it."""
-        own_ms = time.time_ns() // 1_000_000
+        own_ms = clock.time_ns() // 1_000_000
         if self._offset_ms is None:
             return max(own_ms, self._first_ms)
-        server_ms = time.monotonic_ns() // 1_000_000 + self._offset_ms
+        server_ms = clock.monotonic_ns() // 1_000_000 + self._offset_ms
         is_near = abs(own_ms - server_ms) <= CLOCK_ERROR_MS_MAX
         return max(own_ms if is_near else server_ms, self._first_ms)
 
@@ -123,6 +126,7 @@ class Write:
         self.session = session
         self.server = server
         self.witness = witness
+        self.thread = threading.get_ident()
         self.markers: list[tuple[Any, str]] = []
         """The branch id to store for each rule."""
         self.is_marked = False
@@ -148,7 +152,9 @@ class Write:
             branch_id = branch_prefix(rule.service) + self._ulid()
             self.markers.append((rule, branch_id))
             ledger.begin(self, branch_id)
-            self.session.name_marker(branch_id, self._origin, is_registered=bool(self._client))
+            self.session.name_marker(
+                branch_id, self._origin, is_registered=bool(self._client), is_open=True
+            )
             if self._client is None:
                 continue
             register = partial(self._register, self._client, rule, branch_id)
@@ -179,6 +185,7 @@ class Write:
         """
         for _, branch_id in () if self._has_ended else self.markers:
             ledger.end(branch_id, self._identity if is_committed else _NOWHERE, is_marked=False)
+            self.session.note_end_of_write(branch_id)
         self.session.note_change()
 
     def rolled_back(self) -> None:
@@ -225,6 +232,8 @@ class Write:
         loop = None
         with ignore(RuntimeError):  # Without a loop, the attempts fail, and are logged.
             loop = asyncio.get_running_loop() if self.is_async else None
+        if isinstance(error, MissingTable):  # `retries` logs the remedy, so readers need not.
+            problems.reported.add((Gap.NO_TABLE, self.markers[0][0].service))
         retries.add((self.server, loop), self.markers[0][1], error, retry)
 
     def confirm(self) -> None:
@@ -282,7 +291,8 @@ class Write:
                 self.session.note_replaced([branch_id])
             session.drop_markers([branch_id], keeps_branches=bool(rule.tag and self._client))
         self._replaces = []
-        self.session.note_change()
+        for _, branch_id in self.markers:
+            self.session.note_end_of_write(branch_id)
         return True
 
 
@@ -384,6 +394,16 @@ class Ledger:
         """Returns whether a request has begun a write in this process, and not ended it."""
         write = self._open_write(branch_id)
         return write is not None and write.session.identity is session.identity
+
+    def is_left_open(self, branch_id: str, *, is_async: bool) -> bool:
+        """Returns whether an earlier request has left its transaction open, as within a test.
+
+        Either that request has ended, or a read would block the only thread that it runs in.
+        """
+        if (write := self._open_write(branch_id)) is None:
+            return False
+        is_blocked = write.thread == threading.get_ident() == threading.main_thread().ident
+        return write.session.has_ended or (is_blocked and not is_async)
 
     def server_of(self, branch_id: str) -> str:
         """Returns the identity of the server that has a write, also an open one. Empty: unknown."""

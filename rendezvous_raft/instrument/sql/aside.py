@@ -19,10 +19,12 @@ from rendezvous_raft.instrument.sql.catalog import Catalog, Facts, Rows
 from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, batches
 from rendezvous_raft.instrument.sql.link import Link, Reopen, Status
 from rendezvous_raft.instrument.sql.state import State
-from rendezvous_raft.shims.sql_drivers import MISSING_TABLE, MISSING_TABLES, error_code
+from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.problems import REMEDIES
+from rendezvous_raft.tracking.sources import MissingTable
 
-OTHER_DATABASE = "If the database is not that of the service, set `servers` in the rule"
 ALREADY_FAILED = "25P02"
 MAY_ROLL_BACK = {1020, 1180, 1205, 1206, 1213, 1614, 3101}
 """Errors with which MySQL may undo the whole transaction. A COMMIT would then hide the loss."""
@@ -158,7 +160,7 @@ class Aside:
         finally:
             identity = (self.catalog.known_facts or known).identity
             if error_code(error) in MISSING_TABLES:
-                error = LookupError(f"{error}. {MISSING_TABLE}. {OTHER_DATABASE}")
+                error = MissingTable(f"{error}. {REMEDIES[Gap.NO_TABLE]}")
             for write in writes:  # A failover cannot lose a write that was rolled back.
                 server = None if write.is_awaited else identity
                 retry = partial(insert_elsewhere, self._link.reopener(), server, write)

@@ -6,7 +6,6 @@ a statement counts as relevant to every rule.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -21,6 +20,7 @@ from rendezvous_raft.instrument.sql.dialects import (
     literals,
 )
 from rendezvous_raft.instrument.sql.statements import Statement, Step
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.writes import ServerClock
 
 FRESH_S = 60.0
@@ -101,7 +101,7 @@ class Catalog:
     """The answers of one database to one user. Threads can share it."""
 
     def __init__(self, dialect: Dialect, database: str) -> None:
-        self.expires_s = time.monotonic() + FRESH_S
+        self.expires_s = clock.monotonic() + FRESH_S
         self.known_facts: Facts | None = None
         self._dialect = dialect
         self.database = database

@@ -20,8 +20,12 @@ from rendezvous_raft.instrument.sql.link import Link, Status
 from rendezvous_raft.instrument.sql.tracked import Owner
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.tracking.sources import Absence, Snapshot, Source, Witness
+from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
+from rendezvous_raft.tracking.sources import Absence, MissingTable, Snapshot, Source, Witness
 from rendezvous_raft.tracking.writes import ledger
+
+_SUBSCRIPTIONS = "SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1"
+"""Has a row on a logical replica, which takes writes as a primary does."""
 
 
 class Lookout:
@@ -85,7 +89,16 @@ class Lookout:
             peer.witness.found.clear()
             peer.found_in = state.snapshot
         server, origin = self._tracked.address.server, self._aside.origin
-        return Source(server, self.look, origin, snapshot, peer.witness, self._explain, **functions)
+        return Source(
+            server,
+            self.look,
+            origin,
+            snapshot,
+            peer.witness,
+            self._explain,
+            has_lost=self._has_lost,
+            **functions,
+        )
 
     async def look(self, rule: Rule, branch_ids: Sequence[str]) -> list[str]:
         """See `Source.look`."""
@@ -97,8 +110,10 @@ class Lookout:
         except RuntimeError:
             self._was_refused = True
             raise
-        except Exception:
-            await self._identify_writer(branch_ids)  # the table may be missing
+        except Exception as error:
+            await self._identify_writer(branch_ids)
+            if error_code(error) in MISSING_TABLES:
+                raise MissingTable(str(error).partition("\n")[0]) from error
             raise
         if rows:
             self._note_backend(rows[0][1])
@@ -126,6 +141,13 @@ class Lookout:
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
         await self._identify_writer(list(missing))
         return await notes.explain(self._aside, rule, missing)
+
+    async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
+        """See `Source.has_lost`. MySQL does not tell most users whether it is a replica."""
+        if self._link.dialect.is_mysql or (await self._aside.facts()).is_read_only:
+            return False
+        rows = await self._aside.ask(_SUBSCRIPTIONS) if (await self.identify()).identity else None
+        return rows is not None and not rows
 
     async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
         """Finds out whether this is the server that has committed a write without its marker."""

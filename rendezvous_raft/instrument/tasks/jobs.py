@@ -17,6 +17,7 @@ evidence, the queue would lose a task or its result. So the queue's calls run wi
 
 from __future__ import annotations
 
+import os
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -41,6 +42,7 @@ from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.propagation.calls import context_to_send, wait_until
 from rendezvous_raft.propagation.drops import report_drop
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress, suppressed
+from rendezvous_raft.tracking.outages import RETRY_S, Outage
 
 RESULT_DELAY_S_MAX = 2.0
 """How long a task waits for its registrations before it reports its end."""
@@ -55,6 +57,9 @@ AT_END = "rendezvous_end"
 
 Fields = Mapping[str, Any]
 
+_outage = Outage()
+_confirmers: set[int] = set()
+"""The processes that have waited for registrations, and so know themselves of an outage."""
 _learned: WeakKeyDictionary[Session, set[int]] = WeakKeyDictionary()
 """For each request, a hash of each end that it knows. An application may ask for one repeatedly."""
 _application_suppresses: ContextVar[bool | None] = ContextVar("rendezvous_outer", default=None)
@@ -136,10 +141,9 @@ def end_to_send(*, blocks_loop: bool = True) -> str | None:
 
 
 def confirm_own_writes() -> None:
-    """Waits briefly until the cluster knows the writes of the current task."""
-    session = current_session()
-    if session and not wait_until(lambda: not session.is_registering, RESULT_DELAY_S_MAX):
-        report_lost_end()
+    """Waits briefly until the cluster knows the writes of the current task, unless it is down."""
+    if (session := current_session()) is not None and session.is_registering:
+        _await_registrations(session)
 
 
 def report_lost_end() -> None:
@@ -192,9 +196,24 @@ def as_application(_: object, original: Hook, /, *arguments: Any, **options: Any
         _application_suppresses.reset(ours)
 
 
+def _await_registrations(session: Session) -> None:
+    # A process that was forked for one job relies on its predecessors, if markers name its writes.
+    relies_on_others = os.getpid() not in _confirmers and not session.unnamed
+    if not (relies_on_others and _outage.is_known(session)):
+        _confirmers.add(os.getpid())
+        is_retry = relies_on_others and _outage.patience_s(session) == RETRY_S
+        timeout_s = RETRY_S if is_retry else RESULT_DELAY_S_MAX
+        wait_until(lambda: not session.is_registering or session.is_cluster_down, timeout_s)
+        (_outage.begin if session.is_registering else _outage.end)(session)
+    if session.is_registering:
+        report_lost_end()
+
+
 def _context_in(fields: Fields) -> RendezvousContext | None:
     context, text = RendezvousContext.decode(fields.get(CONTEXT)), fields.get(ALL_MARKERS)
-    if context is not None and isinstance(text, str) and (lineage := Lineage.decode(text)):
+    if not isinstance(text, str) or len(text) > MARKERS_BYTES_MAX:
+        return context  # which says that markers are cut off
+    if context is not None and (lineage := Lineage.decode(text)):
         return replace(context, lineage=lineage)
     return context
 
@@ -204,7 +223,8 @@ def _markers_of_other(context: RendezvousContext) -> Lineage | None:
     other = Session(context)
     if other.unnamed:
         report_drop("message", "several_requests")
-    return Lineage(tuple(other.markers.items())) if other.markers else None
+    lineage = Lineage(tuple(other.markers.items()), uncommitted=() if other.others_open else None)
+    return lineage if lineage.markers else None
 
 
 def _learn(session: Session, end: RendezvousContext | None) -> None:

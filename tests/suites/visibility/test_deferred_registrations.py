@@ -126,7 +126,7 @@ def test_a_reader_that_cannot_look_gets_evidence_for_the_cookie_from_a_monitor(s
 def test_a_hold_covers_the_write_of_the_page_before_it(story, monkeypatch):
     async def browse(world, form):
         for module in (closes, holds):
-            monkeypatch.setattr(module, "time", world)
+            monkeypatch.setattr(module, "clock", world)
         cluster.use_clients(form.process.client, form.process.client)
         await write(world, form)
         for is_visible in (False, True):

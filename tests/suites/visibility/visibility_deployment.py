@@ -23,7 +23,7 @@ from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.propagation import calls, cookie
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.tracking import needs, reads, registrar, writes
+from rendezvous_raft.tracking import needs, outages, reads, registrar, writes
 from rendezvous_raft.tracking.origins import Origin
 from rendezvous_raft.tracking.sources import Source, Witness
 
@@ -152,8 +152,8 @@ class Deployment(World):
         self.transactions, self.open_writes, self.queued = [], {}, []
         self.process = Process(None)
         self.has_cluster = False
-        for module in (reads, needs, writes):
-            patch.setattr(module, "time", self)
+        for module in (reads, needs, outages, writes):
+            patch.setattr(module, "clock", self)
         patch.setattr(cookie, "time", self.time)
         patch.setattr(arrivals, "_ids", self.us._ids)
         patch.setattr(registrar, "_submit", lambda branch, **_: self.queued.append(branch))
@@ -198,6 +198,8 @@ class Deployment(World):
         }
 
     # The clocks. Those of the servers are right, and that of the current process may be wrong.
+
+    sleep_async = staticmethod(asyncio.sleep)
 
     def monotonic(self):
         self._ticks += 1  # or a wait could stop a rounding error before its end
@@ -339,4 +341,4 @@ class Deployment(World):
 
 def released(headers):
     """Returns what a released SDK passes on: only the fields that it knows."""
-    return {name: re.sub(r";[muex]=[^;]*", "", text) for name, text in headers.items()}
+    return {name: re.sub(r";[muexo]=[^;]*", "", text) for name, text in headers.items()}

@@ -1,0 +1,162 @@
+"""Decides what a read does next: from its evidence, the policy and the time. It does no I/O.
+
+`decide` answers three questions in order:
+
+1. Can waiting still bring the evidence? Then the read waits.
+2. If not, does the policy accept a read without evidence? Then it proceeds, or else it fails.
+3. Is the primary a better place for the read? Then it moves first, and is decided again there.
+
+Two invariants hold for every input. Only a read without a gap in its evidence gets `READ`, so the
+time and the guesses about a cause select nothing but patience. And a policy that lets a read fail
+never shortens a wait that could succeed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+RECENT_S = 60.0
+"""A read that would rather move does not wait for an older write in a cookie."""
+
+
+class Action(Enum):
+    """What a read does next."""
+
+    READ = auto()
+    WAIT = auto()
+    MOVE = auto()
+    PROCEED = auto()
+    """It reads without evidence, and is counted."""
+    FAIL = auto()
+
+
+class Gap(Enum):
+    """Why a read has no evidence for the writes of one request."""
+
+    LATE = auto()
+    """The server lacks a marker."""
+    LOST = auto()
+    """It lacks a committed marker and expects none, as after a restore or an eviction."""
+    OVERDUE = auto()
+    """It lacks a cookie's marker, for which an earlier page has waited in vain."""
+    UNCOMMITTED = auto()
+    """It lacks the marker of a transaction whose owner waits for this read."""
+    UNCONFIRMED = auto()
+    """The monitors or another look have yet to confirm a write."""
+    LOOK_FAILED = auto()
+    """A look has failed, and the next one probably will."""
+    NO_TABLE = auto()
+    """The server has no table of markers."""
+    CANNOT_LOOK = auto()
+    """No look on this connection can succeed."""
+    OVERFLOW = auto()
+    """The context had no room for the ids of some writes."""
+    UNKNOWN = auto()
+    """Neither the context nor a node says what was written."""
+    OLD_SNAPSHOT = auto()
+    """The transaction of the read is older than a write."""
+    REFUSED = auto()
+    """A node has refused the question, for example for an unknown service."""
+    NO_NODE = auto()
+    """The server has all that the context names, and no node says whether there is more."""
+    UNWATCHED = auto()
+    """The server lacks a write that the monitors have found, and may hold other data."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """What a read knows about the writes of one request."""
+
+    gap: Gap | None
+    """None: the server has them all."""
+    is_cookie: bool = False
+    """Whether that is an earlier request of the same user."""
+    has_monitors: bool = False
+    """Whether a node answers, and the report of a monitor would close the gap."""
+    can_move: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """What the rules say."""
+
+    rule_proceeds: bool = False
+    """`on_timeout` of the datastore."""
+    request_proceeds: bool = False
+    """`on_timeout` of `[[receive]]`, for a call."""
+    prefers_primary: bool = False
+    primary_after_s: float = 0.0
+
+    @property
+    def never_fails(self) -> bool:
+        """Whether the rule has chosen an answer over both a wait and an error, as `init` does."""
+        return self.rule_proceeds and self.prefers_primary
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timing:
+    """The time of a request, in seconds."""
+
+    limit_s: float
+    left_s: float
+    waited_s: float = 0.0
+    """What all its reads have waited, for whichever writes."""
+    age_s: float = 0.0
+    """Since the youngest missing write began. 0: not known."""
+    has_paused: bool = False
+    """Whether this read has waited at all."""
+
+
+_MISSING = frozenset({Gap.LATE, Gap.LOST, Gap.OVERDUE, Gap.UNCOMMITTED})
+_HARMLESS = frozenset({Gap.NO_NODE, Gap.UNWATCHED})
+"""These neither fail a read nor move it. An outage of ours must not overload the primary."""
+_FINAL = _HARMLESS | {Gap.UNKNOWN, Gap.OLD_SNAPSHOT, Gap.REFUSED}
+
+
+def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:
+    """Returns the next step of a read. If a move fails, ask again without `can_move`."""
+    if evidence.gap is None:
+        return Action.READ
+    if _is_worth_waiting(evidence, policy, timing):
+        action = Action.WAIT
+    else:
+        action = Action.PROCEED if _is_accepted(evidence, policy) else Action.FAIL
+    if not (evidence.can_move and policy.prefers_primary) or evidence.gap in _HARMLESS:
+        return action
+    is_due = action is not Action.WAIT or timing.waited_s >= policy.primary_after_s
+    is_last_resort = action is Action.PROCEED and evidence.gap is not Gap.OLD_SNAPSHOT
+    return Action.MOVE if (evidence.gap in _MISSING and is_due) or is_last_resort else action
+
+
+def _is_accepted(evidence: Evidence, policy: Policy) -> bool:
+    """Returns whether the read may go ahead with its gap."""
+    if evidence.is_cookie or policy.request_proceeds or evidence.gap in _HARMLESS:
+        return True
+    return policy.never_fails if evidence.gap is Gap.REFUSED else policy.rule_proceeds
+
+
+def _is_worth_waiting(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
+    gap = evidence.gap
+    if gap in _FINAL or (gap in {Gap.CANNOT_LOOK, Gap.OVERFLOW} and not evidence.has_monitors):
+        return False
+    if evidence.has_monitors and not timing.has_paused:
+        return True  # The monitors get one chance, however little time is left.
+    if timing.left_s <= 0:
+        return False
+    return not (_is_accepted(evidence, policy) and _is_futile(evidence, policy, timing))
+
+
+def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
+    """Returns whether a wait would probably only delay a counted read."""
+    gap = evidence.gap
+    is_blind = gap in {Gap.LOOK_FAILED, Gap.NO_TABLE} and not evidence.has_monitors
+    if gap is Gap.UNCOMMITTED or is_blind:
+        return True
+    return policy.prefers_primary and (
+        gap in {Gap.NO_TABLE, Gap.OVERFLOW}
+        # A marker can follow its data. So all requests together still wait for one time limit.
+        or (gap is Gap.LOST and timing.age_s >= timing.limit_s)
+        or (gap is Gap.OVERDUE and policy.never_fails)
+        or (evidence.is_cookie and timing.age_s >= RECENT_S)
+    )

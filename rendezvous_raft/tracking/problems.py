@@ -1,0 +1,102 @@
+"""Describes why a read has no evidence, and reports a lasting cause once, with its remedy."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
+from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.sources import StaleSnapshot
+
+REMEMBERED_MAX = 1_000
+"""Keys in a `Recent`."""
+REMEMBERED_S = 3_600.0
+"""After this time, a cause that still exists is reported again."""
+
+UNWATCHED = "The monitors have found it. If the server is a replica, add it to their endpoints"
+_LOST = (
+    "If a restore or a failover has lost the write, repeat it; the counts end with the cookies and"
+    " tasks that name it. If Redis has evicted its marker, set maxmemory-policy to noeviction"
+)
+REMEDIES = {
+    Gap.LOST: _LOST,
+    Gap.OVERDUE: f"Check the replication. {_LOST}",
+    Gap.UNCOMMITTED: (
+        "The transaction of the write was still open when this call was made. If the call needs"
+        " the write, commit first"
+    ),
+    Gap.NO_TABLE: (
+        f"Create the table {MARKER_TABLE} with `rendezvous init --apply-schema` or `rendezvous"
+        " monitor schema`, and keep migrations such as Alembic's from dropping it. If the database"
+        " is not that of the service, set `servers` in the rule"
+    ),
+    Gap.OVERFLOW: (
+        "After many parallel writes, call rendezvous_raft.instrument.checkpoint(connection) before"
+        " the context leaves. One marker then replaces them all"
+    ),
+}
+"""For the causes that concern many requests alike."""
+
+
+class Recent:
+    """A bounded set whose keys expire. A race between threads can only forget or repeat a key."""
+
+    def __init__(self) -> None:
+        self._until_s: dict[Hashable, float] = {}
+
+    def __contains__(self, key: Hashable) -> bool:
+        return clock.monotonic() < self._until_s.get(key, 0.0)
+
+    def add(self, key: Hashable) -> bool:
+        """Adds a key, and returns whether it is new."""
+        if key in self:
+            return False
+        if len(self._until_s) >= REMEMBERED_MAX:
+            self.clear()
+        self._until_s[key] = clock.monotonic() + REMEMBERED_S
+        return True
+
+    def clear(self) -> None:
+        """Forgets all keys."""
+        self._until_s = {}
+
+
+reported = Recent()
+"""The causes that this process has logged, each with its service or server."""
+
+
+def missing(server: str, branch_id: str, detail: str) -> RendezvousError:
+    """Returns the error for a write that has not arrived."""
+    return DeadlineExceeded(
+        f"nothing was read: {server} lacks the write {branch_id}{detail}",
+        details={"evidence": Reason.TIMEOUT.value},
+    )
+
+
+def unseen(server: str, branch_id: str, cause: object, reason: Reason) -> RendezvousError:
+    """Returns the error for a marker that nobody can look for."""
+    return VisibilityUnknown(
+        f"nothing was read: {server} cannot show the write {branch_id}: {cause}",
+        details={"evidence": reason.value},
+    )
+
+
+def stale(server: str, branch_id: str) -> RendezvousError:
+    """Returns the error for `Gap.OLD_SNAPSHOT`."""
+    return StaleSnapshot(
+        f"nothing was read: the transaction on {server} does not show the write {branch_id},"
+        " because its snapshot is older. Begin a new transaction, or use READ COMMITTED",
+        details={"evidence": Reason.OLD_SNAPSHOT.value},
+    )
+
+
+def unwatched(server: str, branch_id: str) -> RendezvousError:
+    """Returns the error for `Gap.UNWATCHED`."""
+    return VisibilityUnknown(
+        f"{server} lacks the write {branch_id}. {UNWATCHED}. If it has other data, leave it out of"
+        " `servers` in the rule",
+        details={"evidence": Reason.UNWATCHED_SERVER.value},
+    )
