@@ -154,7 +154,7 @@ def _markers(text: str) -> tuple[Marker, ...]:
     markers: list[Marker] = []
     for group in text.split(",") if text else ():
         origin, *branch_ids = group.split("!")
-        if not (branch_ids and all(map(_is_id, branch_ids))):
+        if not (origin.isascii() and branch_ids and all(map(_is_id, branch_ids))):
             raise ValueError("not a list of markers")
         markers += zip(branch_ids, repeat(_unquoted(origin)))
     return tuple(markers)

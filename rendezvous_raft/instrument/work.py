@@ -312,6 +312,8 @@ def _jobs_in(session: Session) -> list[str]:
 
 def _report(client: Client, session: Session, job: str) -> None:
     """Closes the branch of a job, but only when readers can learn of the job's own writes."""
+    from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
+
     deadline_s, problem = clock.monotonic() + PATIENCE_S, "some of its writes are not registered"
     pause_s = PAUSE_S
     while clock.monotonic() < deadline_s:
@@ -325,4 +327,7 @@ def _report(client: Client, session: Session, job: str) -> None:
             problem = str(error)
         time.sleep(pause_s)
         pause_s = min(1.5 * pause_s, REPORT_S)
+        if background.sit_out(client):
+            deadline_s = clock.monotonic() + PATIENCE_S
+    evidence.count_dropped("failed", 1)
     _log.error("Readers wait for %s until they time out: %s", job, problem)

@@ -14,13 +14,24 @@ import time as _time
 from collections.abc import Callable
 from functools import partial
 from types import BuiltinFunctionType
+from typing import Any
+
+
+def _real(name: str, clock_id: int | None) -> Callable[[], Any]:
+    """Returns a function that does what this one of `time` does as long as nobody replaces it."""
+    if clock_id is None:  # Windows. freezegun does not look into a partial.
+        return partial(getattr(_time, name))
+    read = _time.clock_gettime_ns if name.endswith("_ns") else _time.clock_gettime
+    return partial(read, clock_id)
+
 
 # The clock behind `time.monotonic`: the first on macOS, and the second elsewhere.
-_MONOTONIC: int = getattr(_time, "CLOCK_UPTIME_RAW", _time.CLOCK_MONOTONIC)
+_MONOTONIC = getattr(_time, "CLOCK_UPTIME_RAW", getattr(_time, "CLOCK_MONOTONIC", None))
+_wall_ns: Callable[[], int] = _real("time_ns", getattr(_time, "CLOCK_REALTIME", None))
 
-monotonic: Callable[[], float] = partial(_time.clock_gettime, _MONOTONIC)
+monotonic: Callable[[], float] = _real("monotonic", _MONOTONIC)
 """Returns the seconds of the real `time.monotonic`."""
-monotonic_ns: Callable[[], int] = partial(_time.clock_gettime_ns, _MONOTONIC)
+monotonic_ns: Callable[[], int] = _real("monotonic_ns", _MONOTONIC)
 """Returns the same in nanoseconds."""
 
 
@@ -30,7 +41,7 @@ def time_ns() -> int:
         hatch = getattr(sys.modules["time_machine"], "escape_hatch", None)
         if hatch is not None and hatch.is_travelling():
             return int(hatch.time.time_ns())
-    return _time.clock_gettime_ns(_time.CLOCK_REALTIME)
+    return _wall_ns()
 
 
 def time_ms() -> int:

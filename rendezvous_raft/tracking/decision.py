@@ -38,6 +38,8 @@ class Gap(Enum):
     """The server lacks a marker."""
     LOST = auto()
     """It lacks a committed marker and expects none, as after a restore or an eviction."""
+    DETACHED = auto()
+    """It lacks the marker of a server that it was copied from, and seems not to follow."""
     OVERDUE = auto()
     """It lacks a cookie's marker, for which an earlier page has waited in vain."""
     UNCOMMITTED = auto()
@@ -108,7 +110,7 @@ class Timing:
     """Whether this read has waited at all."""
 
 
-_MISSING = frozenset({Gap.LATE, Gap.LOST, Gap.OVERDUE, Gap.UNCOMMITTED})
+_MISSING = frozenset({Gap.LATE, Gap.LOST, Gap.DETACHED, Gap.OVERDUE, Gap.UNCOMMITTED})
 _HARMLESS = frozenset({Gap.NO_NODE, Gap.UNWATCHED})
 """These neither fail a read nor move it. An outage of ours must not overload the primary."""
 _FINAL = _HARMLESS | {Gap.UNKNOWN, Gap.OLD_SNAPSHOT, Gap.REFUSED}
@@ -157,6 +159,6 @@ def _is_futile(evidence: Evidence, policy: Policy, timing: Timing) -> bool:
         gap in {Gap.NO_TABLE, Gap.OVERFLOW}
         # A marker can follow its data. So all requests together still wait for one time limit.
         or (gap is Gap.LOST and timing.age_s >= timing.limit_s)
-        or (gap is Gap.OVERDUE and policy.never_fails)
+        or (gap in {Gap.OVERDUE, Gap.DETACHED} and policy.never_fails)
         or (evidence.is_cookie and timing.age_s >= RECENT_S)
     )

@@ -50,6 +50,11 @@ class Origin:
             absent[branch_id] = Absence.DELETED if is_own else Absence.DELETED_OR_FOREIGN
         return absent
 
+    def is_detached_from(self, origin: str) -> bool:
+        """Returns whether a write has gone to a server of which this one cannot be a replica."""
+        server, names = origin.partition(".")[2].partition(".")[0], set(map(_short, self.servers))
+        return bool(server and any(names)) and server not in names and not self.is_copy
+
     def _compare(self, kind: str, server: str, database: str, stored: str) -> Absence:
         if kind != self.kind:
             return Absence.FOREIGN

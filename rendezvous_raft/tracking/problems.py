@@ -23,6 +23,11 @@ _LOST = (
 )
 REMEDIES = {
     Gap.LOST: _LOST,
+    Gap.DETACHED: (
+        "The database was copied or restored from that of the write. If both stay in use, give each"
+        " a rule with its own `service` and `servers`. If a tool replicates one to the other, set"
+        ' when_late = "wait"'
+    ),
     Gap.OVERDUE: f"Check the replication. {_LOST}",
     Gap.UNCOMMITTED: (
         "The transaction of the write was still open when this call was made. If the call needs"

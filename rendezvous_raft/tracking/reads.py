@@ -132,6 +132,13 @@ class Reader:
             source.snapshot.taken_s = clock.monotonic()
         return False
 
+    def charge(self, began_s: float) -> None:
+        """Charges the current request for the time since then, in which a primary was silent."""
+        if (session := current_session()) is not None:
+            memory, now_s = memory_of(session), clock.monotonic()
+            memory.budget.charge(began_s, now_s)
+            memory.cookie_budget.charge(began_s, now_s)
+
     def sufficient_markers(self, session: Session, rule: Rule) -> list[str] | None:
         """Returns markers that are evidence for a read, if a look on its connection finds them all.
 
@@ -489,11 +496,19 @@ class _Read:
             return Gap.UNCOMMITTED
         if all(lacking[one] is Absence.NO_LOOK for one in awaited):
             return looks.gap_without_look()
+        return await self._why_missing(source, looks, needs, awaited)
+
+    async def _why_missing(
+        self, source: Source, looks: _Looks, needs: Needs, awaited: list[str]
+    ) -> Gap:
+        """Returns the likely reason why a look has not found these markers."""
+        if looks.witness.detached.issuperset(awaited):
+            return Gap.DETACHED
         is_committed = needs.names(awaited) and not needs.session.others_open
         # Ordinary lag is not worth a question to the server.
         if is_committed and _age_s(awaited) > FREE_S and await looks.has_lost(awaited):
             return Gap.LOST
-        is_overdue = self._is_cookie(needs) and hash((source.server, *lacking)) in _overdue
+        is_overdue = self._is_cookie(needs) and hash((source.server, *awaited)) in _overdue
         return Gap.OVERDUE if is_overdue else Gap.LATE
 
     def _waits_for_us(self, needs: Needs, branch_id: str) -> bool:

@@ -24,7 +24,9 @@ from rendezvous_raft.client.batches import StreamBatches, ThreadBatches
 from rendezvous_raft.client.transport import has_green_threads
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, UnknownName
+from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import WITHDRAWN
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.flavors import resolved, run_now
 
 WRITTEN = (
@@ -34,6 +36,7 @@ WRITTEN = (
 NOT_REGISTERED = "The branch %s was not registered, so its readers may wait until they time out: %s"
 NOT_CLOSED = "Waits for the branch %s block until it expires, although its write failed: %s"
 
+_ids = IdFactory(now_ms=clock.time_ms)
 _log = logging.getLogger("rendezvous_raft.shims.tracking")
 
 
@@ -53,7 +56,7 @@ class Registration:
     """
 
     __slots__ = (
-        "_futures", "branch_id", "client", "error", "is_over", "needs_notice", "session", "spec",
+        "_futures", "branch_id", "client", "error", "is_over", "notice_id", "session", "spec",
         "variables",
     )  # fmt: skip
 
@@ -63,10 +66,11 @@ class Registration:
         self.client, self.session, self.spec = client, session, spec
         self.branch_id = str(spec.branch_id)
         self.variables = copy_context()
-        self.is_over = self.needs_notice = False
+        self.is_over, self.notice_id = False, ""
         self.error: BaseException | None = None
         self._futures: list[Future[None]] = []
         session.begin_write(self.branch_id)
+        session.watch_cluster(partial(background.is_down, client))
         background.offer_summaries(client, session)
         _submit(self, is_urgent=is_urgent)
 
@@ -85,7 +89,8 @@ class Registration:
             with_notice: Also adds a closed branch that says so. It tells readers who look for the
                 marker of a closed branch that this one has none.
         """
-        self.needs_notice = with_notice
+        if with_notice:  # A repeated close must not register a second notice.
+            self.notice_id = _ids.branch_id(self.spec.service)
         self.session.withdraw([self.branch_id])
         self.future().add_done_callback(self._queue_close)
 
@@ -189,10 +194,13 @@ async def _close(batch: Sequence[Registration], timeout_s: float | None) -> None
     branch_ids = [one.branch_id for one in batch]
     notices = [
         replace(
-            one.spec, branch_id=None, monitored=False, locator=WITHDRAWN + one.branch_id.encode()
+            one.spec,
+            branch_id=one.notice_id,
+            monitored=False,
+            locator=WITHDRAWN + one.branch_id.encode(),
         )
         for one in batch
-        if one.needs_notice
+        if one.notice_id
     ]
     with use_session(None):
         if notices:
@@ -202,6 +210,8 @@ async def _close(batch: Sequence[Registration], timeout_s: float | None) -> None
         closes = [CloseSpec(one, all_regions=True, request_id=request_id) for one in branch_ids]
         closed = await resolved(client.close_branches(closes, timeout=timeout_s))
     for branch_id, result in zip(branch_ids, closed.results, strict=True):
+        if result.failure and result.failure.retryable:
+            raise result.failure
         if result.failure:
             _log.warning(NOT_CLOSED, branch_id, result.failure)
 

@@ -102,6 +102,8 @@ class Witness:
         """The markers that it will never have, or that only its horizon covers."""
         self.late: set[str] = set()
         """The origins of the writes that it has lacked, although it holds their data."""
+        self.detached: frozenset[str] = frozenset()
+        """The markers that its last look has missed, of a server that it seems not to follow."""
         self.late_until_s = 0.0
         """Until then, reads go to the primary without another look."""
         self.settled: dict[str, int] = {}

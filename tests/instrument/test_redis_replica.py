@@ -16,6 +16,7 @@ import redis
 import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
+from support.generated_rules import Costs, generated
 from support.redis_markers import marked
 from support.waiting import until_sync
 
@@ -658,3 +659,22 @@ def test_the_recipe_for_caches_stores_nothing_stale(
         assert read(meanwhile=lambda: change("newer")) == b"new"
         assert cache.get("cached:a") is None
         assert read() == cache.get("cached:a") == b"newer"
+
+
+def test_an_evicted_counter_costs_one_warning(servers, connect, request, monkeypatch, caplog):
+    patches = RedisInstrumentor([replace(SHOP, **generated())], standalone=True)
+    request.addfinalizer(patches.instrument().uninstrument)
+    redis_markers._histories.clear()  # The fixture has flushed the registry of their counters.
+    with use_session(new_request()):
+        servers.finish(connect().set("order", "book"))
+        context = current_context()
+    servers.primary.delete(*servers.primary.keys("rendezvous:counter:*"))  # as an eviction does
+    servers.resume()
+    costs = Costs(monkeypatch, caplog)
+    costs.age_writes(5)
+    for index in (0, 1):
+        with use_context(context):
+            assert servers.finish(connect(index).get("order")) == b"book"
+    assert (costs.pauses, costs.counted) == (0, {"timeout": 2})
+    (warning,) = costs.warnings
+    assert "noeviction" in warning

@@ -39,6 +39,7 @@ LATE         cookie,move    old   | wait    wait    move    move    move    move
 LATE         cookie         over  | proceed proceed proceed proceed proceed proceed
 LOST         -              early | wait    wait    wait    wait    wait    wait
 LOST         -              aged  | wait    wait    wait    proceed proceed proceed
+DETACHED     -              early | wait    wait    wait    wait    proceed proceed
 OVERDUE      cookie         early | wait    wait    wait    wait    proceed proceed
 UNCOMMITTED  -              early | wait    proceed wait    proceed proceed proceed
 UNCOMMITTED  move           early | wait    proceed move    move    move    move

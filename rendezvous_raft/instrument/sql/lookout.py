@@ -24,9 +24,6 @@ from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.tracking.sources import Absence, MissingTable, Snapshot, Source, Witness
 from rendezvous_raft.tracking.writes import ledger
 
-_SUBSCRIPTIONS = "SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1"
-"""Has a row on a logical replica, which takes writes as a primary does."""
-
 
 class Lookout:
     """Our looks during one call of the application.
@@ -140,14 +137,17 @@ class Lookout:
 
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
         await self._identify_writer(list(missing))
-        return await notes.explain(self._aside, rule, missing)
+        absent = await notes.explain(self._aside, rule, missing)
+        late = {one: missing[one] for one in absent if absent[one] is Absence.LATE}
+        self._tracked.peer.witness.detached = await notes.detached(self._aside, late)
+        return absent
 
     async def _has_lost(self, _rule: Rule, _branch_ids: Sequence[str]) -> bool:
         """See `Source.has_lost`. MySQL does not tell most users whether it is a replica."""
         if self._link.dialect.is_mysql or (await self._aside.facts()).is_read_only:
             return False
-        rows = await self._aside.ask(_SUBSCRIPTIONS) if (await self.identify()).identity else None
-        return rows is not None and not rows
+        takes_writes = bool((await self.identify()).identity)
+        return takes_writes and await notes.subscribes_to_nothing(self._aside)
 
     async def _identify_writer(self, branch_ids: Sequence[str]) -> None:
         """Finds out whether this is the server that has committed a write without its marker."""

@@ -45,6 +45,19 @@ async def explain(aside: Aside, rule: Rule, missing: Mapping[str, str]) -> dict[
     return (await _origin(aside, schema, notes)).explain(missing, horizon.latest(notes))
 
 
+async def detached(aside: Aside, missing: Mapping[str, str]) -> frozenset[str]:
+    """See `Witness.detached`. A physical replica has the name of its primary."""
+    here = await _origin(aside, "", ())
+    others = frozenset(one for one in missing if here.is_detached_from(missing[one]))
+    return others if others and await subscribes_to_nothing(aside) else frozenset()
+
+
+async def subscribes_to_nothing(aside: Aside) -> bool:
+    """Returns whether PostgreSQL says that it is no logical replica, not even with an extension."""
+    rows = await aside.ask("SELECT roname FROM pg_catalog.pg_replication_origin LIMIT 1")
+    return rows is not None and not rows
+
+
 async def tidy(aside: Aside, rule: Rule) -> None:
     """Does the next step for the table of a rule. The connection has no transaction."""
     catalog, facts = aside.catalog, aside.catalog.known_facts

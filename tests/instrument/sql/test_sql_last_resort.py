@@ -1,0 +1,202 @@
+"""With generated rules, reads whose evidence cannot come neither fail nor keep waiting."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import freezegun
+import pytest
+from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, is_held, using
+from support.generated_rules import Costs, generated
+
+from rendezvous_raft import RendezvousContext, current_context
+from rendezvous_raft.context import serving
+from rendezvous_raft.context.lineage import CUT_OFF, Lineage
+from rendezvous_raft.instrument import checkpoint, receiving
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.propagation import context_headers, update_context
+from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.cookie import BrowserCookie
+from rendezvous_raft.tracking.writes import ledger
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+COOKIE = BrowserCookie(secret="of this test", timeout_s=0.2, max_age_s=600)  # noqa: S106
+EDGE = Arrivals(start_requests=True, cookie=COOKIE)
+BRIEF = generated() | {"timeout": 0.2}
+
+
+@pytest.fixture
+def costs(monkeypatch, caplog):
+    return Costs(monkeypatch, caplog)
+
+
+@contextmanager
+def called(headers=(), cookies=""):
+    call = IncomingCall(
+        headers, on_dropped=None, start_request=None, admission=EDGE, cookies=cookies
+    )
+    with serving(call.session):
+        yield call
+
+
+def post(writer):
+    """Writes in a request. Returns its cookie, and a message that it has sent."""
+    with called() as call:
+        writer.execute(INSERT)
+        return call.http_headers(is_secure=False)["set-cookie"].partition(";")[0], context_headers()
+
+
+@pytest.mark.parametrize("standalone", [True, False])
+@using(["psycopg"])
+def test_services_do_not_wait_for_the_transaction_of_their_caller(rig, costs, standalone):
+    rig.instrument(standalone=standalone, **generated())
+    writer, reader = rig.connect(autocommit=False), rig.connect("us")
+    with called():
+        writer.execute(INSERT)
+        with called(context_headers()):
+            assert reader.execute(READ) == []
+            with called(context_headers()):
+                assert reader.execute(READ) == []
+        writer.end("commit")
+        assert current_context().lineage.uncommitted is None
+    assert (costs.pauses, costs.counted.total()) == (0, 2)
+    (warning,) = costs.warnings
+    assert "commit first" in warning
+
+
+@using(BOTH)
+def test_a_task_waits_for_a_long_transaction_and_then_proceeds(rig, costs):
+    rig.instrument(standalone=True, **generated() | {"timeout": 1})
+    _, message = post(writer := rig.connect(autocommit=False))
+    costs.age_writes(30)
+    with receiving(message):
+        assert rig.connect().execute(READ) == []
+        assert current_context().lineage.uncommitted == (), "what the task calls waits too"
+    writer.end("commit")
+    assert costs.pauses
+    assert costs.counted == {"timeout": 1}
+
+
+@using(["psycopg"])
+def test_raise_still_fails_a_call_from_an_open_transaction(rig):
+    rig.instrument(standalone=True, **BRIEF | {"on_timeout": "raise"})
+    _, headers = post(writer := rig.connect(autocommit=False))
+    with called(headers):
+        assert is_held(rig.connect())
+    writer.end("commit")
+
+
+@using(BOTH)
+def test_a_page_does_not_wait_for_the_outer_transaction_of_a_test(rig, costs):
+    rig.instrument(standalone=True, **generated())
+    cookie, _ = post(writer := rig.connect(autocommit=False))
+    with called(cookies=cookie):
+        assert rig.connect().execute(READ) == []
+    writer.end("rollback")
+    assert (costs.pauses, costs.counted) == (0, {"cookie": 1})
+
+
+@using([*BOTH, "asyncpg"])
+def test_a_missing_table_costs_one_warning(rig, costs):
+    rig.instrument(standalone=True, is_in_driver=True, **generated())
+    rig.sql("ALTER TABLE rendezvous_branches RENAME TO set_aside")
+    rig.callback(rig.sql, "ALTER TABLE set_aside RENAME TO rendezvous_branches")
+    rig.servers.replicate()
+    _, message = post(rig.connect())
+    ledger.__init__()  # as in another process
+    on_replica = ROWS if "+" in rig.driver else []  # only SQLAlchemy can move
+    for region, rows in [("eu", ROWS), ("us", on_replica)] * 2:
+        with receiving(message):
+            assert rig.connect(region).execute(READ) == rows
+    assert (costs.pauses, costs.counted) == (0, {"cannot_know": 4})
+    (warning,) = costs.warnings
+    assert "--apply-schema" in warning
+
+
+def lose_write(rig):
+    """Stands in for a restore: removes a write and its marker."""
+    sent = post(rig.connect())
+    rig.sql("DELETE FROM items", "DELETE FROM rendezvous_branches WHERE branch_id LIKE 'shop%'")
+    rig.servers.replicate()
+    ledger.__init__()
+    return sent
+
+
+@using(["psycopg"])
+def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs):
+    rig.instrument(standalone=True, is_in_driver=True, **generated())
+    cookie, message = lose_write(rig)
+    costs.age_writes(5)
+    reader = rig.connect("us" if "+" in rig.driver else "eu")
+    for block in (receiving(message), called(cookies=cookie), receiving(message)):
+        with block:
+            assert reader.execute(READ) == []
+    assert (costs.pauses, costs.counted) == (0, {"timeout": 2, "cookie": 1})
+    (warning,) = costs.warnings
+    assert "restore" in warning
+
+
+@using(BOTH)
+def test_without_a_way_to_the_primary_only_one_page_waits_for_a_lost_write(rig, costs):
+    rig.instrument(standalone=True, **generated())
+    cookie, _ = lose_write(rig)
+    for _ in range(2):
+        costs.pauses = 0
+        with called(cookies=cookie):
+            assert rig.connect("us").execute(READ) == []
+    assert (costs.pauses, costs.counted, len(costs.warnings)) == (0, {"cookie": 2}, 1)
+
+
+@using(["psycopg"])
+def test_a_copy_does_not_wait_for_the_writes_of_its_original(rig, costs):
+    rig.instrument(standalone=True, **generated())
+    post(rig.connect())
+    with called():
+        rig.connect().execute(BUMP)
+        ((_, origin),) = current_context().lineage.markers
+    rig.servers.replicate()
+    # A stand-in for the original: the same stored id, on a server with another name.
+    kind, _, rest = origin.split(".", 2)
+    context = RendezvousContext("r", lineage=Lineage((("shop-1", f"{kind}.0.{rest}"),)))
+    for region in ("eu", "us"):
+        with receiving(context.to_headers()):
+            assert rig.connect(region).execute(READ)
+    assert (costs.pauses, costs.counted) == (0, {"timeout": 2})
+    (warning,) = costs.warnings
+    assert "copied" in warning
+
+
+@using(["psycopg"])
+def test_a_full_context_costs_the_callee_one_warning_and_its_caller_nothing(rig, costs):
+    rig.instrument(standalone=True, **generated())
+    primary = rig.connect()
+    with called():
+        for headers in [context_headers()] * 80:
+            with called(headers) as part:
+                primary.execute(BUMP)
+            update_context(part.response_headers())
+        ledger.__init__()
+        for _ in range(2):
+            with called(context_headers()) as callee:
+                assert CUT_OFF in callee.session.unnamed
+                assert primary.execute(READ) == []
+                primary.execute(BUMP)
+        update_context(callee.response_headers())
+        assert primary.execute(READ) == []
+        checkpoint(primary.raw)  # the remedy
+        with called(context_headers()):
+            assert primary.execute(READ) == []
+    assert (costs.pauses, costs.counted) == (0, {"cannot_know": 2})
+    (warning,) = costs.warnings
+    assert "checkpoint" in warning
+
+
+@using(["psycopg", "asyncpg"])
+def test_a_wait_ends_under_a_frozen_clock(rig, costs):
+    rig.instrument(standalone=True, **BRIEF)
+    writer, reader = rig.connect(), rig.connect("us")
+    with freezegun.freeze_time("2020-01-01"), called():
+        writer.execute(INSERT)
+        assert reader.execute(READ) == []
+    assert costs.counted == {"timeout": 1}
