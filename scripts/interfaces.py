@@ -9,6 +9,7 @@ It runs as a program, with the version on PYTHONPATH, so it must work with every
 from __future__ import annotations
 
 import argparse
+import ast
 import dataclasses
 import json
 import tomllib
@@ -261,6 +262,17 @@ def metrics() -> Items:
                 yield f"metric {family.name}", [f"is a {family.type}", *labels]
 
 
+def optional_counters(tree: Path) -> Items:
+    """Lists the counters that an application creates only when it first counts something."""
+    for file in sorted((tree / PACKAGE).rglob("*.py")):
+        text = file.read_text(encoding="utf-8")
+        for node in ast.walk(ast.parse(text)) if "optional_counter(" in text else ():
+            match node:
+                case ast.Call(function, [ast.Constant(str(name)), _, ast.Constant(str(label))]):
+                    if ast.unparse(function).endswith("optional_counter"):
+                        yield f"metric {name}", ["is a counter", f"has label {label}"]
+
+
 def packaging(tree: Path) -> Items:
     """Lists the extras and the programs of the package."""
     project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -296,7 +308,7 @@ def main() -> None:
         *commands(_module("cli.app").app, "rendezvous"),
         *settings(),
         *routes(),
-        *metrics(),
+        *(dict(optional_counters(tree)) | dict(metrics())).items(),
         *packaging(tree),
     ):
         items.setdefault(item, []).extend(facts)

@@ -11,6 +11,7 @@ from pathlib import Path
 import stored_markers
 import stored_replica
 import stored_shards
+import stored_standalone
 from support.released import Version
 from support.waiting import until_sync
 from versions import HERE, Node, application, pack
@@ -51,6 +52,8 @@ def record(release, scratch):
         stored_replica.record(version, scratch / "replicas", target)
     if "setting rules.receive.cookie" in interfaces:
         asyncio.run(stored_markers.record(version, scratch / "markers", target))
+    if "setting rules.standalone" in interfaces:
+        asyncio.run(stored_standalone.record(version, scratch / "standalone", target))
 
 
 if __name__ == "__main__":

@@ -87,6 +87,7 @@ if __name__ == "__main__":
         result = {
             **response.json,
             "cookie": response.headers.get("Set-Cookie", "").partition(";")[0],
+            "token": response.headers.get("rendezvous-token"),
             "counted": sum(reads_without_evidence().values()) > before,
         }
         sys.stdout.write(json.dumps(result) + "\n")

@@ -51,12 +51,17 @@ def url_of(store, region):
     return url.rpartition("/")[0] if store.name == "mongodb" else url
 
 
-@contextmanager
 def site(version, store, region, node, timeout_s=PATIENCE_S):
-    """Runs released_site.py in a region. Yields a function that calls it."""
+    """Runs released_site.py in a region, with a cluster. See `site_with`."""
     rules = node.config.with_name(f"rules-{timeout_s}.toml")
     rules.write_text(RULES.format(datastore=store.name, timeout_s=timeout_s))
-    run = ["-m", "rendezvous_raft", "run", "--endpoints", node.grpc, "--region", region]
+    return site_with(version, store, region, rules, "--endpoints", node.grpc, "--region", region)
+
+
+@contextmanager
+def site_with(version, store, region, rules, *options):
+    """Runs released_site.py on the server of a region. Yields a function that calls it."""
+    run = ["-m", "rendezvous_raft", "run", *options]
     program = [sys.executable, HERE / "released_site.py", store.name, url_of(store, region)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with version.python(*run, "--rules", rules, *program, **pipes) as process:
@@ -68,6 +73,14 @@ def site(version, store, region, node, timeout_s=PATIENCE_S):
 
         yield call
         process.communicate(timeout=PATIENCE_S)  # At its exit, it finishes its registrations.
+
+
+def write_notes(call):
+    """Lets a user write in two requests. Returns the contexts, the cookie and the token."""
+    first = call("POST", {"Note": "note-1"})
+    second = call("POST", {"Note": "note-2", "Cookie": first["cookie"]})
+    contexts = [first["context"], second["context"]]
+    return {"contexts": contexts, "cookie": second["cookie"], "token": second["token"]}
 
 
 class ReplicaMonitor(Daemon):
@@ -133,6 +146,7 @@ def dump(store):
         with Redis.from_url(url_of(store, "eu"), decode_responses=True) as server:
             keys = [*server.keys("note*"), *server.keys("rendezvous*")]
             read = {"string": server.get, "stream": server.xrange}
+            read["zset"] = lambda key: dict(server.zrange(key, 0, -1, withscores=True))
             return {key: [read[server.type(key)](key), server.ttl(key)] for key in sorted(keys)}
     if store.name == "mongodb":
         with MongoClient(url_of(store, "eu"), directConnection=True) as client:
@@ -146,6 +160,21 @@ def dump(store):
         return tables
 
 
+def split(store, contents):
+    """Divides the result of `dump`: the origin and the horizon, and then the writes."""
+
+    def part(*, is_write):
+        if store.name == "redis":
+            return {key: one for key, one in contents.items() if (":note:" not in key) == is_write}
+        key = "_id" if store.name == "mongodb" else 0
+        return {
+            table: [row for row in rows if (row[key][0] != "=") == is_write]
+            for table, rows in contents.items()
+        }
+
+    return part(is_write=False), part(is_write=True)
+
+
 def load(store, contents):
     """Writes the result of `dump` to the primary: the notes, and then their markers."""
     if store.name == "redis":
@@ -153,6 +182,8 @@ def load(store, contents):
             for key, (value, ttl_s) in contents.items():
                 if isinstance(value, str):
                     server.set(key, value)
+                elif isinstance(value, dict):
+                    server.zadd(key, value)
                 else:
                     for entry_id, fields in value:
                         server.xadd(key, fields, id=entry_id)
@@ -161,7 +192,8 @@ def load(store, contents):
     elif store.name == "mongodb":
         with MongoClient(url_of(store, "eu"), directConnection=True, w=1) as client:
             for name, documents in json_util.loads(json.dumps(contents)).items():
-                client.blog[name].insert_many(documents)
+                for document in documents:
+                    client.blog[name].replace_one({"_id": document["_id"]}, document, upsert=True)
     else:
         with _cursor(store) as cursor:
             for table, rows in contents.items():
@@ -189,9 +221,7 @@ def _record_writes(version, store, node):
     with node.run(version):
         node.wait_until_ready()
         with site(version, store, "eu", node) as call:
-            first = call("POST", {"Note": "note-1"})
-            second = call("POST", {"Note": "note-2", "Cookie": first["cookie"]})
+            carriers = write_notes(call)
         contents = dump(store)
         node.stop()
-    contexts = [first["context"], second["context"]]
-    return {"schema": schema, "data": contents, "contexts": contexts, "cookie": second["cookie"]}
+    return {"schema": schema, "data": contents, **carriers}

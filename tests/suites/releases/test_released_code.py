@@ -64,7 +64,7 @@ def tour(directory, *, server, clients):
 
 @pytest.mark.parametrize(
     "release",
-    [pytest.param(one, marks=[pytest.mark.long] * (one != "60db8ccb")) for one in RELEASES],
+    [pytest.param(one, marks=[pytest.mark.long] * (one != "07b9bb9f")) for one in RELEASES],
     indirect=True,
     scope="module",
 )

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from urllib.parse import unquote
 
 import pytest
-from stored_markers import STORES, ReplicaMonitor, create_tables, is_closed, load, site
+from stored_markers import (
+    STORES,
+    ReplicaMonitor,
+    create_tables,
+    is_closed,
+    load,
+    site,
+    site_with,
+    split,
+    write_notes,
+)
+from stored_standalone import with_values
 from support.released import CURRENT
 from versions import HERE, Node, releases_with, unpack
 
@@ -18,8 +30,12 @@ from rendezvous_raft.lab.stores.geo import GeoStoreError
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(600),
-    pytest.mark.parametrize("release", releases_with("markers.json")),
 ]
+with_markers = pytest.mark.parametrize("release", releases_with("markers.json"))
+with_standalone = pytest.mark.parametrize("release", releases_with("standalone.json"))
+on_each_datastore = pytest.mark.parametrize(
+    "datastore", ["postgres", "mysql", "redis", pytest.param("mongodb", marks=pytest.mark.long)]
+)
 
 NOTES = ["note-1-alone", "note-1-together", "note-2-alone", "note-2-together"]
 RELAY = """
@@ -44,10 +60,11 @@ async def store(datastore, tmp_path_factory):
     await servers.stop()
 
 
-def stored(release):
-    return json.loads((HERE / release / "markers.json").read_bytes())
+def stored(release, file="markers.json"):
+    return json.loads((HERE / release / file).read_bytes())
 
 
+@with_markers
 def test_a_context_keeps_all_its_fields(release):
     texts = [text for one in stored(release).values() for text in one["contexts"]]
     assert len(texts) == 8
@@ -57,22 +74,20 @@ def test_a_context_keeps_all_its_fields(release):
         assert context.encode() == text
 
 
-@pytest.mark.parametrize(
-    "datastore", ["postgres", "mysql", "redis", pytest.param("mongodb", marks=pytest.mark.long)]
-)
+@with_markers
+@on_each_datastore
 async def test_stored_markers_contexts_and_cookies_protect_reads(release, store, tmp_path):
     written = stored(release)[store.name]
     unpack(HERE / release / "markers.tar.xz", tmp_path)
     node = Node(tmp_path, store.name)
-    await asyncio.to_thread(create_tables, store, written["schema"])
-    await cut(store)
-    await asyncio.to_thread(load, store, written["data"])
+    await load_into_primary(store, written)
     with node.run(CURRENT):
         await asyncio.to_thread(node.wait_until_ready)
         await check_reads(CURRENT, store, node, written["contexts"], written["cookie"])
 
 
 @pytest.mark.long
+@with_markers
 @pytest.mark.parametrize("datastore", STORES)
 @pytest.mark.parametrize("old", ["writer", "service in between", "reader"])
 async def test_old_and_new_services_work_together(release, released, old, store, tmp_path):
@@ -82,17 +97,82 @@ async def test_old_and_new_services_work_together(release, released, old, store,
     def write():
         node.wait_until_ready()
         with site(writer, store, "eu", node) as call:
-            first = call("POST", {"Note": "note-1"})
-            second = call("POST", {"Note": "note-2", "Cookie": first["cookie"]})
-        contexts = [first["context"], second["context"]]
+            written = write_notes(call)
+        contexts = written["contexts"]
         if old == "service in between":
             contexts = [version.answer("-c", RELAY, context) for context in contexts]
-        return contexts, second["cookie"]
+        return contexts, written["cookie"]
 
     await asyncio.to_thread(create_tables, store, stored(release)[store.name]["schema"])
     await cut(store)
     with node.run(CURRENT):
         await check_reads(reader, store, node, *await asyncio.to_thread(write))
+
+
+@with_standalone
+@on_each_datastore
+async def test_stored_rules_lineages_tokens_and_horizons_need_no_cluster(release, store, tmp_path):
+    written = stored(release, "standalone.json")[store.name]
+    await load_into_primary(store, written)
+    await check_standalone_reads(CURRENT, store, written, tmp_path / "rules.toml")
+
+
+@with_standalone
+@pytest.mark.parametrize(
+    "datastore",
+    [pytest.param(one, marks=[pytest.mark.long] * (one != "postgres")) for one in STORES],
+)
+async def test_an_old_standalone_reader_understands_a_new_writer(
+    release, released, store, tmp_path
+):
+    written, rules = stored(release, "standalone.json")[store.name], tmp_path / "rules.toml"
+    rules.write_text(written["rules"])
+
+    def write():
+        with site_with(CURRENT, store, "eu", rules) as call:
+            return write_notes(call)
+
+    await load_into_primary(store, written, with_writes=False)
+    carriers = await asyncio.to_thread(write)
+    await check_standalone_reads(released(release), store, written | carriers, rules)
+
+
+async def check_standalone_reads(reader, store, written, rules):
+    """Checks that a read is counted exactly while the replica lacks the writes."""
+    rules.write_text(with_values(written["rules"], timeout=0.2))
+    calls = [{CONTEXT_HEADER: context} for context in written["contexts"]]
+    calls += [{"Cookie": written["cookie"]}, {"rendezvous-token": written["token"]}]
+    # With a time in 2024, the ids name markers that only the stored horizon proves.
+    deleted, ids = re.subn(r"(?<=notes-)\w{10}", "01J0000000", written["contexts"][0])
+    assert ids > 0
+
+    with site_with(reader, store, "us", rules) as call:
+
+        async def read(headers):
+            page = await asyncio.to_thread(call, "GET", headers)
+            return page["notes"], page["counted"]
+
+        assert [await read(headers) for headers in calls] == [([], True)] * 4
+        assert await read({CONTEXT_HEADER: deleted}) == ([], False)
+        await heal(store)
+        assert [await read(headers) for headers in calls] == [(NOTES, False)] * 4
+
+
+async def load_into_primary(store, written, *, with_writes=True):
+    """Loads recorded data. The replica gets only the origin and the horizon."""
+    origin_and_horizon, writes = split(store, written["data"])
+    await asyncio.to_thread(create_tables, store, written["schema"])
+    await asyncio.to_thread(load, store, origin_and_horizon)
+    await cut(store)
+    if with_writes:
+        await asyncio.to_thread(load, store, writes)
+
+
+async def heal(store):
+    """Resumes the replication, and lets the replica catch up."""
+    store.link.heal()
+    await store.write("after", b"", None)
+    await store.wait_visible("us", "after")
 
 
 async def cut(store):
@@ -121,9 +201,7 @@ async def check_reads(reader, store, node, contexts, cookie):
     assert (first.get("refused"), second.get("refused")) == (True, True)
     assert (browser["notes"], browser["counted"]) == ([], True)
 
-    store.link.heal()
-    await store.write("after", b"", None)
-    await store.wait_visible("us", "after")
+    await heal(store)
     # Today's reader must understand the markers by itself. An old one may rely on the monitor.
     checks = [check_that_reads_succeed, check_that_a_monitor_closes]
     for check in checks if reader is CURRENT else reversed(checks):
