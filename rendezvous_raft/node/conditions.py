@@ -231,7 +231,7 @@ class Condition:
         in_scope = queries.open_in_scope(
             state, request, scope, mutual_waits=False, examined_max=WATCHED_MAX
         )
-        return not all(self._is_released(one) or self._may_be_hidden(state, one) for one in in_scope)
+        return not all(self._is_released(b) or self._may_be_hidden(state, b) for b in in_scope)
 
     def _may_be_hidden(self, state: State, branch: Branch) -> bool:
         """Estimates rule S5 from a few leases, without evaluating the waits that hold them."""

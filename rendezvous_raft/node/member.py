@@ -50,6 +50,10 @@ class NodeStatistics:
     draining: bool
 
 
+SYNC_WARNING_S = 1.0
+"""A good disk stores a change a hundred times faster."""
+
+
 class ClusterMember(Generic[_MachineT, _CommandT, _ResultT]):
     """A member, as the admin service, the health checks and the life of the process use it.
 
@@ -173,3 +177,17 @@ class ClusterMember(Generic[_MachineT, _CommandT, _ResultT]):
 
 
 AnyMember: TypeAlias = ClusterMember[Any, Any, Any]
+
+
+def disk_warnings(status: ClusterStatus) -> list[str]:
+    """Returns the signs of a failing disk. Those of past events stay until the node restarts."""
+    warnings = []
+    if status.pending_sync_s >= SYNC_WARNING_S:
+        warnings.append(f"a change has waited {status.pending_sync_s:.0f} s for its disk")
+    if status.damaged_snapshot:
+        warnings.append(f"its snapshot is damaged: {status.damaged_snapshot}")
+    elif status.damaged_snapshots:
+        warnings.append("it has replaced a damaged snapshot since its start; check its disk")
+    if status.slow_disk_handovers:
+        warnings.append("its slow disk has cost it the leadership since its start; check its disk")
+    return warnings

@@ -98,7 +98,7 @@ PARSERS = {
     "message": (
         find_context,
         NEVER,
-        '{"Records":[{"body":"{\\"rid\\":\\"r\\",\\"rv_acsl\\":\\":0/1\\"}","Metadata":{"a":[1]}}]}',
+        '{"Records":[{"body":"{\\"rid\\":\\"r\\",\\"rv_acsl\\":\\":0\\"}","Metadata":{"a":[1]}}]}',
     ),
     "cache-control": (
         lambda text: sharing_of("GET", [("cache-control", text)]),

@@ -13,10 +13,10 @@ from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2
 from rendezvous_raft.core.results import CloseOutcome
 from rendezvous_raft.node.calls import BranchIsOpen, Synced
+from rendezvous_raft.node.member import disk_warnings
 from rendezvous_raft.node.rejections import close_error
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.failures import to_failure
-from rendezvous_raft.server.api.health import disk_warnings
 from rendezvous_raft.types import BranchKind, Role, Standing, Status, Verdict, WaitOutcome
 
 if TYPE_CHECKING:

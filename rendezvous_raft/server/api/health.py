@@ -26,8 +26,6 @@ IDLE_S_MAX = 5.0
 """The event loop or an engine that has not run for this long is stuck."""
 WATCH_INTERVAL_S = 0.5
 """How often `Watch` checks whether the status has changed."""
-SYNC_WARNING_S = 1.0
-"""A good disk stores a change a hundred times faster."""
 AFTER_DIVERGENCE = 'keep its data directory, and follow "A member has diverged" in deploy/README.md'
 HEALTH_SERVICE = "grpc.health.v1.Health"
 
@@ -139,20 +137,6 @@ def certificate_checks(security: SecurityReports | None) -> tuple[CheckResult, .
         return ()
     why = security.unreachable()
     return (CheckResult("certificate", why is None, _reason(why)),)
-
-
-def disk_warnings(status: ClusterStatus) -> list[str]:
-    """Returns the signs of a failing disk. Those of past events stay until the node restarts."""
-    warnings = []
-    if status.pending_sync_s >= SYNC_WARNING_S:
-        warnings.append(f"a change has waited {status.pending_sync_s:.0f} s for its disk")
-    if status.damaged_snapshot:
-        warnings.append(f"its snapshot is damaged: {status.damaged_snapshot}")
-    elif status.damaged_snapshots:
-        warnings.append("it has replaced a damaged snapshot since its start; check its disk")
-    if status.slow_disk_handovers:
-        warnings.append("its slow disk has cost it the leadership since its start; check its disk")
-    return warnings
 
 
 def _check_lag(status: ClusterStatus, lag_max: int) -> CheckResult:

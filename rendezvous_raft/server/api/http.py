@@ -18,6 +18,7 @@ from aiohttp import web
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.calls import DescriptionQuery, Freshness
+from rendezvous_raft.node.member import disk_warnings
 from rendezvous_raft.observability.metrics import CONTENT_TYPE
 from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX, as_table
@@ -27,7 +28,6 @@ from rendezvous_raft.server.access.roles import Permission
 from rendezvous_raft.server.api import json_api, wait_hook
 from rendezvous_raft.server.api.convert import page_position
 from rendezvous_raft.server.api.fields import check_id
-from rendezvous_raft.server.api.health import disk_warnings
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.console import views
 from rendezvous_raft.settings.addresses import Address

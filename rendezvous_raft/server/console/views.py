@@ -14,7 +14,7 @@ from functools import cache, partial
 from importlib import resources
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.server.api.health import disk_warnings
+from rendezvous_raft.node.member import disk_warnings
 from rendezvous_raft.server.console.pacing import SharedAnswer, Turns
 from rendezvous_raft.types import Role
 
