@@ -118,7 +118,8 @@ class Site:
         async def answers():
             assert process.poll() is None
             with suppress(aiohttp.ClientConnectionError):
-                return (await self.call(address, "/none"))[1] == "service"
+                status, text = await self.call(address, "/none")
+                return status == 401 or text == "service"
 
         await until(answers, timeout_s=60)
         return address
@@ -128,7 +129,9 @@ class Site:
         ports = [self.store.server(region).port for region in self.store.regions]
         return await self.run(f"127.0.0.1:{port}", "node", "-e", SERVICE, port, *ports)
 
-    async def proxy(self, name, service, hook, *, timeout="30s", limit="40s", path="/v1/fresh?"):
+    async def proxy(
+        self, name, service, hook, *, timeout="30s", limit="40s", path="/v1/fresh?", login=""
+    ):
         """Starts a proxy with the guide's configuration, but other addresses and timeouts."""
         home = Path(tempfile.mkdtemp(dir=self.directory))
         web, inner = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -137,6 +140,7 @@ class Site:
         command, text = re.search(section, GUIDE).groups("")
         text = text.replace("timeout=1s", f"timeout={timeout}").replace("/v1/fresh?", path)
         text = re.sub(r" (2s|500ms)\b", f" {limit}", text).replace("/var/log/nginx", str(home))
+        text = text.replace(":8080;", f":8080; {login}")
         command, text = (
             re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses[found[1]], one)
             for one in (command, text)
@@ -182,6 +186,31 @@ async def test_a_node_service_misses_its_data_only_without_the_hook(site, proxy)
 
     await asyncio.gather(*map(user, range(10)))
     assert proxy != "nginx" or not site.log.read_text()
+
+
+async def test_the_hook_leaves_the_login_of_nginx_in_force(site):
+    hook, service = await site.start(), await site.service()
+    (users := site.directory / "users").write_text("ann:{PLAIN}secret\n")
+    logins = [
+        (
+            f"satisfy any; deny all; auth_basic staff; auth_basic_user_file {users};"
+            " add_header user $remote_user;"
+        ),
+        (
+            "auth_request /login; auth_request_set $user $upstream_http_name; add_header user $user;"
+            " location = /login { if ($remote_user != ann) { return 401; }"
+            " proxy_pass_request_body off; proxy_set_header Content-Length '';"
+            " proxy_pass http://127.0.0.1:8080/user; }"
+            " location = /user { add_header name ann; return 204; }"
+        ),
+    ]
+    site.store.link.cut()
+    for login in logins:
+        guarded = await site.proxy("nginx", service, hook, timeout="100ms", login=login)
+        assert (await site.call(guarded, "/stranger", "POST"))[0] == 401
+        async with site.http.post(f"http://ann:secret@{guarded}/staff", data=b"text") as response:
+            assert (response.status, response.headers.get("user")) == (200, "ann")
+        assert re.findall(r"POST (\S+)", site.log.read_text()) == ["/staff"]
 
 
 @PROXIES
