@@ -11,6 +11,9 @@ import { crc32 } from "node:zlib";
 const HEADER = "rendezvous-context";
 const TOKEN_HEADER = "rendezvous-token";
 const TOKEN_LIFETIME_S = 60;
+const TOKENS_MAX = 64; // of one call
+const PROXY_BUFFER_BYTES = 4096; // nginx answers 502 if the headers of a response have more
+const RESERVED_BYTES = 384; // for the server's headers, and the names and attributes of ours
 const TIDY_EVERY_MS = 60_000;
 const DELETED_AT_ONCE = 250;
 
@@ -59,17 +62,24 @@ class Request {
     }
     if (!received && secret) {
       const cookie = /(?:^|;)\s*rendezvous=([^;\s]*)/.exec(req.headers.cookie ?? "")?.[1];
-      const values = [...split(req.headers[TOKEN_HEADER]), cookie ?? ""];
+      const tokens = split(req.headers[TOKEN_HEADER]);
+      if (tokens.length > TOKENS_MAX) count("no_room");
+      const values = [...tokens.slice(-TOKENS_MAX), cookie ?? ""];
       this.#lines = values.flatMap((value) => readToken(secret, value.trim(), Date.now()));
       this.#context.earlier = new Map(this.#lines.flatMap((line) => [...line.context.markers]));
     }
 
     const known = new Set(received?.unacknowledged);
     const writeHead = res.writeHead;
-    res.writeHead = (...args) => {
-      if (this.#hasWritten && received) res.setHeader(HEADER, this.#context.response(known));
-      else if (this.#hasWritten && secret) this.#setToken(req, res);
-      return writeHead.apply(res, args);
+    res.writeHead = (status, ...rest) => {
+      const hasNews = this.#hasWritten && (received || secret) && !res.headersSent;
+      if (!hasNews) return writeHead.call(res, status, ...rest);
+      // Headers among the arguments would replace ours, so they go into the response first.
+      const message = typeof rest[0] === "string" ? [rest.shift()] : [];
+      setHeaders(res, rest[1] ?? rest[0] ?? {});
+      if (received) this.#setContext(res, known);
+      else this.#setToken(req, res);
+      return writeHead.call(res, status, ...message);
     };
   }
 
@@ -160,6 +170,13 @@ class Request {
     return true;
   }
 
+  #setContext(res, known) {
+    const text = this.#context.response(known);
+    const fits = text.length <= roomIn(res);
+    if (!fits) this.#settings.count("no_room");
+    res.setHeader(HEADER, fits ? text : "cut"); // an unreadable context reports the loss
+  }
+
   #setToken(req, res) {
     const isCovered = ({ context, isFinished }) =>
       isFinished &&
@@ -170,14 +187,49 @@ class Request {
     const older = this.#lines.filter((line) => !isCovered(line)).map((line) => line.text);
     const lines = [...new Set([`${expiresS} ${own}${this.#hasLeft ? "" : ";s=1"}`, ...older])];
     while (lines.length > 8 || lines.join("\n").length > 2100) lines.pop();
-    const token = signToken(this.#settings.secret, lines);
-    res.append("cache-control", "private"); // a shared cache must not store the token
-    const fitsTwice = token.length <= 1500; // nginx has 4 KiB for all headers
+    const { secret, count } = this.#settings;
+    const room = roomIn(res);
+    let token = signToken(secret, lines);
+    if (token.length > room) count("no_room");
+    while (token.length > room) {
+      lines.pop();
+      if (lines.length === 0) return;
+      token = signToken(secret, lines);
+    }
+    addHeader(res, "cache-control", "private"); // a shared cache must not store the token
+    const fitsTwice = token.length <= Math.min(1500, room / 2);
     if (fitsTwice || req.headers[TOKEN_HEADER]) res.setHeader(TOKEN_HEADER, token);
     if (!fitsTwice && req.headers[TOKEN_HEADER]) return;
     const attributes = `Max-Age=${TOKEN_LIFETIME_S}; Path=/; HttpOnly; SameSite=Lax`;
-    res.append("set-cookie", `rendezvous=${token}; ${attributes}${req.secure ? "; Secure" : ""}`);
+    const secure = req.secure ? "; Secure" : "";
+    addHeader(res, "set-cookie", `rendezvous=${token}; ${attributes}${secure}`);
   }
+}
+
+// The headers of a response
+
+/** Takes each form that `writeHead` takes: an object, pairs, or names and values in turn. */
+function setHeaders(res, headers) {
+  let list = Array.isArray(headers) ? headers : Object.entries(headers);
+  if (Array.isArray(list[0])) list = list.flat();
+  for (let at = 0; at < list.length; at += 2) res.removeHeader(list[at]);
+  for (let at = 0; at < list.length; at += 2) addHeader(res, list[at], list[at + 1]);
+}
+
+/** Unlike `appendHeader`, never changes an array that the application uses for other responses. */
+function addHeader(res, name, value) {
+  res.setHeader(name, res.hasHeader(name) ? [res.getHeader(name), value].flat() : value);
+}
+
+/** Returns how many bytes the values of our headers may have together. */
+function roomIn(res) {
+  let used = 0;
+  for (const [name, values] of Object.entries(res.getHeaders())) {
+    for (const value of [values].flat()) used += `${name}: ${value}\r\n`.length;
+  }
+  let limit = PROXY_BUFFER_BYTES;
+  while (limit < used) limit *= 2; // the response needs a larger buffer even without us
+  return limit - used - RESERVED_BYTES;
 }
 
 // PostgreSQL
@@ -337,9 +389,10 @@ export class Context {
 
   /** Returns null for a damaged text. */
   static parse(text) {
+    if (text.length > 2048) return null;
     const [version, ...pairs] = text.split(";");
     const fields = new Map(pairs.map((pair) => /^([^=]*)=(.*)$/.exec(pair)?.slice(1) ?? []));
-    const isReadable = version === "1" && text.length <= 2048 && /^[ -~]*$/.test(text);
+    const isReadable = version === "1" && /^[ -~]*$/.test(text);
     if (!isReadable || fields.has(undefined) || fields.size < pairs.length) return null;
     const { r = "", v = "0", c = "", q, m, u, e, x, ...others } = Object.fromEntries(fields);
     const context = new Context(unescape(r));
@@ -487,6 +540,7 @@ export function signToken(secret, lines) {
 
 /** Returns the lines that have not expired. A damaged or foreign value has none. */
 export function readToken(secret, value, nowMs) {
+  if (value.length > 4096) return [];
   const [, payload, given] = /^([\w-]+)\.([0-9a-f]{64})$/.exec(value) ?? [];
   if (!given || !timingSafeEqual(Buffer.from(given), Buffer.from(signature(secret, payload)))) {
     return [];

@@ -1,7 +1,9 @@
-// Checks the middleware against the test vectors of the format.
+// Checks the middleware against the test vectors of the format, and its headers.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
 import { test } from "node:test";
 
 import * as format from "./rendezvous.js";
@@ -75,3 +77,46 @@ test("a context that has no room for its markers says so", () => {
     if (count <= 40) assert.ok(received.isComplete("shop"));
   }
 });
+
+/** Serves requests that have written, and returns a function that fetches their headers. */
+async function serve(t, respond) {
+  const options = { service: "shop", primary: {}, replica: {}, secret: "s".repeat(16), count() {} };
+  const middleware = format.rendezvous(options);
+  const server = createServer((req, res) =>
+    middleware(req, res, () => {
+      req.rendezvous.learn("damaged"); // counts as a write, and needs no database
+      respond(res).end();
+    }),
+  );
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  const url = `http://127.0.0.1:${server.address().port}`;
+  return async (headers) => (await fetch(url, { headers })).headers;
+}
+
+for (const [form, rest] of Object.entries({
+  object: [{ "Set-Cookie": ["a=1", "b=2"], "Cache-Control": "no-cache" }],
+  list: ["Saved", ["Set-Cookie", "a=1", "Set-Cookie", "b=2", "Cache-Control", "no-cache"]],
+  pairs: [undefined, [["Set-Cookie", ["a=1", "b=2"]], ["Cache-Control", "no-cache"]]],
+})) {
+  test(`writeHead keeps the headers of both sides: ${form}`, async (t) => {
+    const call = await serve(t, (res) => res.writeHead(200, ...rest));
+    for (const headers of [await call(), await call()]) {
+      const names = headers.getSetCookie().map((cookie) => cookie.split("=")[0]);
+      assert.deepEqual(names, ["a", "b", "rendezvous"]);
+      assert.equal(headers.get("cache-control"), "no-cache, private");
+    }
+  });
+}
+
+for (const own of [0, 1800, 3000, 3850]) {
+  test(`the headers fit into the buffer of nginx beside ${own} bytes`, async (t) => {
+    const call = await serve(t, (res) => res.writeHead(200, { link: "x".repeat(own) }));
+    for (let count = 0, cookie = ""; count < 10; count++) {
+      const headers = await call({ cookie });
+      [cookie = ""] = headers.getSetCookie();
+      assert.ok([...headers].flat().join("  ").length < 4050);
+      assert.equal(cookie === "", own === 3850);
+    }
+  });
+}

@@ -37,6 +37,10 @@ const (
 	defaultTimeout = 2 * time.Second
 	tidyEveryS     = 60
 	deletedAtOnce  = 250
+
+	tokensMax        = 64   // of one call
+	proxyBufferBytes = 4096 // nginx answers 502 if the headers of a response have more
+	reservedBytes    = 384  // for the server's headers, and the names and attributes of ours
 )
 
 // Store is one database with its replica.
@@ -95,7 +99,7 @@ func (s *Store) Middleware(next http.Handler) http.Handler {
 			req.Lock()
 			defer req.Unlock()
 			if req.hasWritten && isReceived {
-				w.Header().Set(header, req.response(known))
+				s.setContext(w, req.response(known))
 			} else if req.hasWritten && s.Secret != "" {
 				s.setToken(w, r, req)
 			}
@@ -121,6 +125,10 @@ func (s *Store) receive(r *http.Request) (req *request, isReceived bool) {
 	switch {
 	case s.Secret != "": // a stranger's header must not fail other services, so nothing is lost
 		values := split(strings.Join(r.Header.Values(tokenHeader), ","))
+		if len(values) > tokensMax {
+			values = values[len(values)-tokensMax:]
+			s.count("no_room", nil)
+		}
 		if cookie, err := r.Cookie("rendezvous"); err == nil {
 			values = append(values, cookie.Value)
 		}
@@ -306,6 +314,28 @@ func (s *Store) count(event string, err error) {
 	}
 }
 
+// roomIn returns how many bytes the values of our headers may have together.
+func roomIn(h http.Header) int {
+	used, limit := 0, proxyBufferBytes
+	for name, values := range h {
+		for _, value := range values {
+			used += len(name) + len(value) + len(": \r\n")
+		}
+	}
+	for limit < used { // the response needs a larger buffer even without us
+		limit *= 2
+	}
+	return limit - used - reservedBytes
+}
+
+func (s *Store) setContext(w http.ResponseWriter, text string) {
+	if len(text) > roomIn(w.Header()) {
+		text = "cut" // an unreadable context reports the loss
+		s.count("no_room", nil)
+	}
+	w.Header().Set(header, text)
+}
+
 func (s *Store) setToken(w http.ResponseWriter, r *http.Request, req *request) {
 	own := req.state
 	own.earlier, own.replaced = nil, nil
@@ -326,11 +356,21 @@ func (s *Store) setToken(w http.ResponseWriter, r *http.Request, req *request) {
 	for len(lines) > 8 || len(strings.Join(lines, "\n")) > 2100 {
 		lines = lines[:len(lines)-1]
 	}
+	room, token := roomIn(w.Header()), signToken(s.Secret, lines)
+	if len(token) > room {
+		s.count("no_room", nil)
+	}
+	for len(token) > room {
+		if len(lines) <= 1 {
+			return
+		}
+		lines = lines[:len(lines)-1]
+		token = signToken(s.Secret, lines)
+	}
 	// A shared cache must not store the token.
 	w.Header().Add("Cache-Control", "private")
 
-	token := signToken(s.Secret, lines)
-	fitsTwice := len(token) <= 1500 // nginx has 4 KiB for all headers
+	fitsTwice := len(token) <= min(1500, room/2)
 	usesToken := r.Header.Get(tokenHeader) != ""
 	if fitsTwice || usesToken {
 		w.Header().Set(tokenHeader, token)
@@ -784,6 +824,9 @@ func signToken(secret string, lines []string) string {
 
 // readToken returns the lines that have not expired. A damaged or foreign value has none.
 func readToken(secret, value string, now time.Time) (lines []tokenLine) {
+	if len(value) > 4096 {
+		return nil
+	}
 	payload, given, _ := strings.Cut(value, ".")
 	if !hmac.Equal([]byte(given), []byte(signature(secret, payload))) {
 		return nil

@@ -1,11 +1,15 @@
-// These tests check the middleware against the test vectors of the format.
+// These tests check the middleware against the test vectors of the format, and its headers.
 package rendezvous
 
 import (
+	"database/sql"
 	"encoding/json"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -116,6 +120,29 @@ func TestAContextThatHasNoRoomForItsMarkersSaysSo(t *testing.T) {
 		isComplete := received.isComplete("shop")
 		if !ok || isComplete != (len(received.markers) == count) || (count <= 40 && !isComplete) {
 			t.Fatal(count, c.encode())
+		}
+	}
+}
+
+func TestHeadersFitIntoTheBufferOfNginx(t *testing.T) {
+	store := Store{Service: "shop", Primary: new(sql.DB), Replica: new(sql.DB)}
+	store.Secret, store.Count = strings.Repeat("s", 16), func(string, error) {}
+	for _, own := range []int{0, 1800, 3000, 3850} {
+		handler := store.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			Learn(r.Context(), http.Header{"Rendezvous-Context": {"damaged"}}) // counts as a write
+			w.Header().Set("Set-Cookie", "own="+strings.Repeat("x", own))
+		}))
+		token := ""
+		for range 10 {
+			call, response := httptest.NewRequest("POST", "/", nil), httptest.NewRecorder()
+			call.Header.Set(tokenHeader, token)
+			handler.ServeHTTP(response, call)
+			var text strings.Builder
+			response.Header().Write(&text)
+			token = response.Header().Get(tokenHeader)
+			if text.Len() > 3900 || (token == "") != (own == 3850) {
+				t.Fatalf("%d bytes became %d, with the token %q", own, text.Len(), token)
+			}
 		}
 	}
 }
