@@ -41,6 +41,9 @@ strict_names = true
 # Each call without a context starts a request. Turn this off, and the cookie too, behind another
 # service.
 start_requests = true
+# Ignores the context of a call from a public IP address, because a false one occupies a worker.
+# Set "anybody" if your services call each other from such addresses, or pass on X-Forwarded-For.
+contexts_from = "private"
 # With the cookie, a browser sees its writes on the next pages, such as after a redirect.
 cookie = true
 # Signs the cookie, and must be the same on all servers. It protects no data: it only keeps

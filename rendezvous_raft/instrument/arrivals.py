@@ -16,9 +16,9 @@ from weakref import ref
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import OnMissing
 from rendezvous_raft.client.checks import check_policy
-from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context import RendezvousContext, Session, current_session, use_session
 from rendezvous_raft.instrument.holds import HeldPaths, Hold
-from rendezvous_raft.propagation import find_context
+from rendezvous_raft.propagation import edge, find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.system import clock
@@ -67,9 +67,16 @@ class Arrivals:
 
     start_requests: bool = False
     on_missing: OnMissing = "proceed"
+    contexts_from: edge.Callers = "anybody"
     cookie: BrowserCookie | None = None
     proceeds: bool = False
     holds: tuple[HeldPaths, ...] = ()
+
+    def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
+        """See `Admission.accepts`."""
+        if self.start_requests and edge.has_impossible_marker(context):
+            return False
+        return edge.is_among(self.contexts_from, addresses)
 
     def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
         """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""

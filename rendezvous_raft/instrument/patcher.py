@@ -98,7 +98,11 @@ class Patcher(ABC):
             self._restore(self._patches.popitem()[1])
 
     @classmethod
-    def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:  # noqa: ARG003 - for subclasses
+    def _check_adapters(
+        cls,
+        rules: Sequence[Any],  # noqa: ARG003 - for subclasses
+        library: str,
+    ) -> list[versions.AdapterCheck]:
         """Checks the hooks against the installed libraries. `library` is the one of `hooks`."""
         # The constructor may need a cluster. The `hooks` of this package need no attributes.
         return versions.check_adapter(library, lambda: check_hooks(object.__new__(cls).hooks()))
@@ -251,7 +255,11 @@ class LibraryPatcher(Patcher):
         super().uninstrument()
 
     @classmethod
-    def _check_adapters(cls, rules: Sequence[Any], library: str) -> list[versions.AdapterCheck]:  # noqa: ARG003 - it has several
+    def _check_adapters(
+        cls,
+        rules: Sequence[Any],
+        library: str,  # noqa: ARG003 - it has several
+    ) -> list[versions.AdapterCheck]:
         return [
             check
             for name, one in cls(rules).libraries().items()

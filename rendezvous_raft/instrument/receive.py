@@ -29,7 +29,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from inspect import isawaitable, signature
-from typing import Any
+from typing import Any, get_args
 
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
@@ -42,6 +42,7 @@ from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPat
 from rendezvous_raft.instrument.versions import OLDEST
 from rendezvous_raft.propagation import asgi, wsgi
 from rendezvous_raft.propagation.cookie import BrowserCookie
+from rendezvous_raft.propagation.edge import Callers
 
 SECRET_VARIABLE = "RENDEZVOUS_COOKIE_SECRET"  # noqa: S105 - only its name
 SECRET_LENGTH_MIN = 16
@@ -64,6 +65,9 @@ class Reception:
     that users call directly. Behind another one, waits would miss what that one has written."""
     on_missing: OnMissing = "proceed"
     """What to do without a context, except in calls that start a request. See `receiving`."""
+    contexts_from: Callers = "anybody"
+    """Whose calls may bring a context. `"private"`: those without a public IP address, also in the
+    headers of proxies. `"nobody"`: only the cookie and the token count, which are signed."""
     cookie: bool = False
     """Whether a cookie lets the next requests of a browser wait for its writes."""
     cookie_secret: str = field(default="", repr=False)
@@ -90,6 +94,9 @@ class Reception:
                 raise InvalidArgument.for_field(name, "must be true or false")
         check_policy("on_missing", self.on_missing)
         check_policy("on_timeout", self.on_timeout)
+        if self.contexts_from not in get_args(Callers):
+            choices = ", ".join(get_args(Callers))
+            raise InvalidArgument.for_field("contexts_from", f"must be one of {choices}")
         holds.check_fields(self.hold, "hold_paths", self.hold_paths, self.hold_timeout)
         if any(not path.startswith(("/", "*")) for path in self.hold_paths or ()):
             raise InvalidArgument.for_field("hold_paths", 'must begin with "/", as in "/api/*"')
@@ -153,6 +160,9 @@ class ReceiverInstrumentor(LibraryPatcher):
                 policies[name] = Arrivals(
                     start_requests=rule.start_requests or other.start_requests,
                     on_missing="raise" if rule.on_missing == "raise" else other.on_missing,
+                    contexts_from=max(
+                        rule.contexts_from, other.contexts_from, key=get_args(Callers).index
+                    ),
                     cookie=rule.browser_cookie() or other.cookie,
                     proceeds=rule.on_timeout == "proceed" or other.proceeds,
                     holds=(*other.holds, held) if rule.hold else other.holds,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
 from rendezvous_raft.context import DropHook, serving
 from rendezvous_raft.propagation.calls import IN_REQUEST, Admission, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -67,6 +68,7 @@ class ContextMiddleware:
             cookies=_joined(scope, b"cookie", b";"),
             tokens=_joined(scope, TOKEN_HEADER.encode(), b","),
             paths=(path, path.removeprefix(scope.get("root_path", ""))),
+            addresses=_addresses(scope),
         )
 
         if call.session is not None:
@@ -88,6 +90,13 @@ class ContextMiddleware:
 
         with serving(call.session):
             await self._app(scope, receive, send_with_context)
+
+
+def _addresses(scope: Scope) -> Iterator[str]:
+    if peer := scope.get("client"):
+        yield str(peer[0])
+    for header in ADDRESS_HEADERS:
+        yield _joined(scope, header.encode(), b",")
 
 
 def _joined(scope: Scope, header: bytes, separator: bytes) -> str:

@@ -27,6 +27,7 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
+from rendezvous_raft.propagation.edge import room_beside, size_of
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
@@ -68,6 +69,10 @@ class Admission(Protocol):
     @property
     def proceeds(self) -> bool:
         """See `Session.proceeds`. It applies to all calls, also to those with a context."""
+        ...
+
+    def accepts(self, context: RendezvousContext, addresses: Iterable[str]) -> bool:
+        """Returns whether the context of a call counts. If not, it is treated as damaged."""
         ...
 
     def of_call(self, *, is_damaged: bool) -> Session | None:
@@ -224,6 +229,7 @@ class IncomingCall:
         cookies: The `Cookie` header of an HTTP request.
         tokens: Its `rendezvous-token` headers, separated by commas.
         paths: Its path with and without the prefix of the application, or a method of gRPC.
+        addresses: See `edge.is_among`.
     """
 
     def __init__(
@@ -236,9 +242,14 @@ class IncomingCall:
         cookies: str = "",
         tokens: str = "",
         paths: Iterable[str] = (),
+        addresses: Iterable[str] = (),
     ) -> None:
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped)
+        if self._received and admission and not admission.accepts(self._received, addresses):
+            self._received, is_damaged = None, True
+            if on_dropped is not None:
+                on_dropped("refused; see contexts_from in [[receive]]")
         self._cookie = admission.cookie if admission and self._received is None else None
         self._cookies, self._has_token = cookies, bool(tokens)
         self.hold: Hold | None = None
@@ -274,7 +285,11 @@ class IncomingCall:
         """
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
-            return self.response_headers()
+            headers = self.response_headers()
+            if headers and size_of(headers.items()) > room_beside(own):
+                report_drop("http", "the headers of the response leave too little room")
+                return dict.fromkeys(headers, "cut")  # An unreadable context reports the loss.
+            return headers
         is_finished, context = session.is_private, session.context_for_cookie()
         if not context.fits:
             context = _fitting(session, session.context)

@@ -20,21 +20,25 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
-from time import time
 
 from rendezvous_raft.context import RendezvousContext, Session
-from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
 from rendezvous_raft.propagation.drops import report_drop
+from rendezvous_raft.propagation.edge import room_beside, size_of
+from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
 TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name
 TWICE_BYTES_MAX = 1_500
-"""A response has a longer value only once. By default, nginx has 4 KiB for all its headers."""
+"""A response has a longer value only once, even if the application's own headers are short."""
 REQUESTS_MAX = 8
 """Requests in a cookie. One look on the next page covers the markers of all."""
 TEXT_BYTES_MAX = 2_100
 """Room for the longest context. Encoded, it stays well below the 4,096 bytes that browsers keep."""
+VALUE_BYTES_MAX = 4_096
+"""We write no longer cookie or token, so the signature of a longer one is not computed."""
+VALUES_MAX = 64
+"""Cookies and tokens that are read from one call, and requests that they may name together."""
 FINISHED = ";s=1"
 CUT = "cut"
 CUT_S = 60
@@ -53,8 +57,11 @@ class BrowserCookie:
 
     def with_tokens(self, header: str, tokens: str) -> str:
         """Returns a `Cookie` header that also has the valid values of a token header."""
-        for token in filter(None, map(str.strip, tokens.split(","))):
-            if _verified(self.secret, token).lines:
+        values = tokens.rsplit(",", VALUES_MAX)
+        if len(values) > VALUES_MAX:
+            report_drop("cookie", "too many tokens")
+        for token in filter(None, map(str.strip, values[-VALUES_MAX:])):
+            if len(token) <= VALUE_BYTES_MAX and _verified(self.secret, token).lines:
                 header += f";{NAME}={token}"
             else:
                 report_drop("cookie", "a token is damaged, or was signed with another secret")
@@ -88,27 +95,23 @@ class BrowserCookie:
         replaced: tuple[str, ...] = ()
         if (lineage := context.lineage) is not None:
             replaced = lineage.replaced
-            context = replace(context, lineage=Lineage(lineage.markers, lineage.unnamed))
+            context = replace(context, lineage=replace(lineage, earlier=(), replaced=()))
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
         older, cut_until_s = self._read(header)
         lines = [newest, *filter(None, (line.without(replaced) for line in older))]
-        while len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX:
-            expires_s, _, dropped = lines.pop().partition(" ")
-            if not dropped.endswith(";m="):  # or later markers have replaced all that it names
-                began_s = int(expires_s) - ceil(self.max_age_s)
-                cut_until_s = max(cut_until_s, began_s + CUT_S)
-        text = "\n".join([*lines, f"{cut_until_s} {CUT}"] if cut_until_s > time() else lines)
-        payload = urlsafe_b64encode(text.encode()).decode().rstrip("=")
+        value = self._signed(lines, cut_until_s, TEXT_BYTES_MAX)
         return (
-            f"{NAME}={payload}.{_signature(self.secret, payload)}; Max-Age={ceil(self.max_age_s)};"
+            f"{NAME}={value}; Max-Age={ceil(self.max_age_s)};"
             f" Path=/; HttpOnly; SameSite=Lax{'; Secure' if is_secure else ''}"
         )
 
-    @staticmethod
     def headers(
-        set_cookie: str, method: str, own: Iterable[tuple[str, str]], *, has_token: bool
+        self, set_cookie: str, method: str, own: Iterable[tuple[str, str]], *, has_token: bool
     ) -> dict[str, str]:
         """Returns the headers that carry the result of `extend`, out of reach of shared caches.
+
+        They fit into the buffer of a proxy beside the application's headers. The second copy of
+        the value gives way first, and then the oldest requests.
 
         Args:
             set_cookie: That result.
@@ -116,35 +119,67 @@ class BrowserCookie:
             own: The headers that the application has given the response.
             has_token: Whether the request came with a token.
         """
+        own = list(own)
         sharing = sharing_of(method, own)
         if sharing is Sharing.WANTED:  # Most caches would not store a page that sets a cookie.
             report_drop("cookie", "the response is for shared caches")
             return {}
         token = set_cookie[len(NAME) + 1 : set_cookie.index(";")]
         headers = {"set-cookie": set_cookie, TOKEN_HEADER: token}
-        if len(token) > TWICE_BYTES_MAX:
-            del headers["set-cookie" if has_token else TOKEN_HEADER]
-            report_drop("cookie", "too long for both a cookie and a token")
         if sharing is Sharing.POSSIBLE:
             headers["cache-control"] = "private"
-        return headers
+        room = room_beside(own)
+        if len(token) <= TWICE_BYTES_MAX and size_of(headers.items()) <= room:
+            return headers
+        del headers["set-cookie" if has_token else TOKEN_HEADER]
+        excess = size_of(headers.items()) - room
+        if excess <= 0:
+            report_drop("cookie", "too long for both a cookie and a token")
+            return headers
+        report_drop("cookie", "the headers of the response leave too little room")
+        shorter = self._shortened(token, len(token) - excess)
+        return {name: text.replace(token, shorter) for name, text in headers.items() if shorter}
+
+    def _shortened(self, token: str, bytes_max: int) -> str:
+        """Returns a value without its oldest requests. Empty: not even the newest one fits."""
+        value = _verified(self.secret, token)
+        payload_bytes = bytes_max - len(token[token.index(".") :])
+        text_bytes = payload_bytes * 3 // 4 - len(f"\n{ceil(time())} {CUT}")
+        return self._signed([line.text for line in value.lines], value.cut_until_s, text_bytes)
+
+    def _signed(self, lines: list[str], cut_until_s: int, text_bytes_max: int) -> str:
+        """Returns a value with as many of the first lines as fit. Empty: none fits."""
+        while lines and (len(lines) > REQUESTS_MAX or len("\n".join(lines)) > text_bytes_max):
+            expires_s, _, dropped = lines.pop().partition(" ")
+            if not dropped.endswith(";m="):  # or later markers have replaced all that it names
+                began_s = int(expires_s) - ceil(self.max_age_s)
+                cut_until_s = max(cut_until_s, began_s + CUT_S)
+        if not lines:
+            return ""
+        text = "\n".join([*lines, f"{cut_until_s} {CUT}"] if cut_until_s > time() else lines)
+        payload = urlsafe_b64encode(text.encode()).decode().rstrip("=")
+        return f"{payload}.{_signature(self.secret, payload)}"
 
     def _read(self, header: str) -> tuple[list[_Line], int]:
         """Returns the entries of all our cookies, the newest first, and the time of their `CUT`.
 
         A damaged or foreign cookie has none, and expired ones do not count.
         """
+        if NAME not in header:
+            return [], 0
+        cookies = (cookie.strip().partition("=") for cookie in header.split(";"))
+        texts = [text for name, _, text in cookies if name == NAME and len(text) <= VALUE_BYTES_MAX]
         lines: dict[str, _Line] = {}
-        cut_until_s = 0
-        for cookie in header.split(";") if NAME in header else ():
-            name, _, text = cookie.strip().partition("=")
-            if name == NAME:
-                value, now_s = _verified(self.secret, text), time()
-                cut_until_s = max(cut_until_s, value.cut_until_s)
-                for line in value.lines:
-                    if line.expires_s > now_s:
-                        lines.setdefault(line.context.request_id, line)
-        return sorted(lines.values(), key=lambda line: -line.expires_s), cut_until_s
+        cut_until_s, now_s = 0, time()
+        for text in texts[-VALUES_MAX:]:
+            value = _verified(self.secret, text)
+            cut_until_s = max(cut_until_s, value.cut_until_s)
+            for line in value.lines:
+                if line.expires_s > now_s:
+                    lines.setdefault(line.context.request_id, line)
+        if max(len(texts), len(lines)) > VALUES_MAX:
+            cut_until_s = ceil(now_s) + CUT_S
+        return sorted(lines.values(), key=lambda line: -line.expires_s)[:VALUES_MAX], cut_until_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +204,7 @@ class _Line:
         context = replace(
             context,
             unacknowledged=tuple(one for one in context.unacknowledged if one not in replaced),
-            lineage=Lineage(kept, lineage.unnamed),
+            lineage=replace(lineage, markers=kept),
         )
         return f"{self.expires_s} {context.encode()}{FINISHED * self.is_finished}"
 

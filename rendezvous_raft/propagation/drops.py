@@ -41,8 +41,7 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook | None
         carrier: What carried the context: `http`, `grpc`, `message` or `cookie`.
         on_dropped: The hook of the application.
     """
-    if (counter := dropped_contexts()) is not None:
-        counter.labels(carrier)  # exports 0
+    _export_zero(dropped_contexts(), carrier)
 
     def drop(reason: str) -> None:
         report_drop(carrier, reason)
@@ -57,6 +56,12 @@ def report_drop(carrier: str, reason: str) -> None:
     if (counter := dropped_contexts()) is not None:
         counter.labels(carrier).inc()
     _warn_once(carrier, reason)
+
+
+@cache  # the instrumentation creates a middleware for each request
+def _export_zero(counter: Counter | None, carrier: str) -> None:
+    if counter is not None:
+        counter.labels(carrier)
 
 
 @cache

@@ -35,6 +35,7 @@ from rendezvous_raft.propagation.calls import (
     learn,
 )
 from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 
 ResultT = TypeVar("ResultT")
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -88,6 +89,10 @@ class _Server:
             start_request=self._start_request,
             admission=self._admission,
             paths=[details.method],
+            # An interceptor does not know its peer.
+            addresses=(
+                str(value) for key, value in details.invocation_metadata if key in ADDRESS_HEADERS
+            ),
         )
         return new_handler(
             _within(call, function, streams=handler.response_streaming),

@@ -24,6 +24,7 @@ from rendezvous_raft.propagation.calls import (
     RequestStarter,
 )
 from rendezvous_raft.propagation.drops import counting_drops
+from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
+_ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
 
 
 class ContextMiddleware:
@@ -79,6 +81,7 @@ class ContextMiddleware:
             cookies=environ.get("HTTP_COOKIE", ""),
             tokens=environ.get("HTTP_RENDEZVOUS_TOKEN", ""),
             paths=(path, environ.get("SCRIPT_NAME", "") + path),
+            addresses=filter(None, map(environ.get, _ADDRESSES)),
         )
 
         def start_with_context(

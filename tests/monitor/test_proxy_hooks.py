@@ -197,7 +197,8 @@ async def test_the_hook_leaves_the_login_of_nginx_in_force(site):
             " add_header user $remote_user;"
         ),
         (
-            "auth_request /login; auth_request_set $user $upstream_http_name; add_header user $user;"
+            "auth_request /login; auth_request_set $user $upstream_http_name;"
+            " add_header user $user;"
             " location = /login { if ($remote_user != ann) { return 401; }"
             " proxy_pass_request_body off; proxy_set_header Content-Length '';"
             " proxy_pass http://127.0.0.1:8080/user; }"

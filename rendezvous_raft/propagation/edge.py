@@ -1,0 +1,78 @@
+"""Limits what crosses the edge of an application: contexts from outside, and our headers.
+
+A context has no signature, because the services of an application share no secret. It grants no
+rights, but a false one occupies a worker until its timeout. So a service can refuse the contexts of
+callers from outside. They still have the cookie and the token, which are signed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from ipaddress import ip_address
+from typing import Literal
+
+from rendezvous_raft.context import RendezvousContext
+
+Callers = Literal["anybody", "private", "nobody"]
+"""Whose contexts count, from the widest choice to the narrowest."""
+ADDRESS_HEADERS = ("forwarded", "x-forwarded-for", "x-real-ip")
+"""The headers in which proxies name their callers."""
+ADDRESSES_BYTES_MAX = 1_024
+"""Room for about 20 proxies. A call with more counts as public, and its headers are not parsed."""
+PROXY_BUFFER_BYTES = 4_096
+"""By default, nginx turns a response with more bytes of headers into the status 502."""
+SERVER_HEADERS_BYTES = 256
+"""Room for the status line, and for headers that the server adds later, such as `Date`."""
+
+_ADDRESS = re.compile(r"[0-9A-Fa-f:.]{3,}")
+_NOT_A_CALLER = re.compile(r"\b(?:by|host)=[^;,]*", re.IGNORECASE)
+_ends_with_ulid = re.compile(r"-[0-9A-Z]{26}$").search
+
+
+def is_among(callers: Callers, addresses: Iterable[str]) -> bool:
+    """Returns whether a call comes from such callers.
+
+    One public address makes the call public. So a caller gains nothing from false headers, as long
+    as the outermost proxy adds the true address.
+
+    Args:
+        callers: Whose contexts count.
+        addresses: The address of the peer, and the values of `ADDRESS_HEADERS`.
+    """
+    if callers != "private":
+        return callers == "anybody"
+    text = ",".join(addresses)
+    if len(text) > ADDRESSES_BYTES_MAX:
+        return False
+    return not any(map(_is_public, _ADDRESS.findall(_NOT_A_CALLER.sub("", text))))
+
+
+def has_impossible_marker(context: RendezvousContext) -> bool:
+    """Returns whether a context names a marker that no writer can have made (proto/FORMAT.md)."""
+    lineage = context.lineage
+    markers = (*lineage.markers, *lineage.earlier) if lineage else ()
+    return not all(_ends_with_ulid(branch_id) for branch_id, _ in markers)
+
+
+def room_beside(own: Iterable[tuple[str, str]]) -> int:
+    """Returns how many bytes of headers we can add to those of the application."""
+    used, limit = size_of(own), PROXY_BUFFER_BYTES
+    while limit < used:  # The response needs a larger buffer even without us.
+        limit *= 2
+    return limit - used - SERVER_HEADERS_BYTES
+
+
+def size_of(headers: Iterable[tuple[str, str]]) -> int:
+    """Returns the bytes that headers take in HTTP/1.1."""
+    return sum(len(f"{name}: {value}\r\n") for name, value in headers)
+
+
+@lru_cache(maxsize=256)
+def _is_public(text: str) -> bool:
+    try:
+        address = ip_address(text.partition(":")[0] if text.count(":") == 1 else text)
+    except ValueError:  # a port, or part of a name
+        return False
+    return (getattr(address, "ipv4_mapped", None) or address).is_global

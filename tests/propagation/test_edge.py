@@ -1,0 +1,101 @@
+"""Which contexts the edge accepts, and how much it adds to a response. Nothing uses a socket."""
+
+from __future__ import annotations
+
+import pytest
+
+from rendezvous_raft import InvalidArgument, RendezvousContext, current_context
+from rendezvous_raft.context import LOST, Session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.receive import Reception
+from rendezvous_raft.propagation import asgi, cookie, wsgi
+from rendezvous_raft.propagation.calls import IncomingCall, learn
+from rendezvous_raft.protocol.ids import IdFactory
+
+JAR = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=60)
+SENT = f"1;r=sent;m=!shop-{'0' * 26}"
+
+
+@pytest.mark.parametrize(
+    ("callers", "peer", "headers", "is_accepted"),
+    [
+        ("anybody", "1.2.3.4", {}, True),
+        ("anybody", "127.0.0.1", {"rendezvous-context": "1;r=sent;m=!shop-x"}, False),
+        ("nobody", "127.0.0.1", {}, False),
+        ("private", "", {}, True),
+        ("private", "::ffff:10.0.0.1", {"x-forwarded-for": "100.64.0.1, fd00::1"}, True),
+        ("private", "::1", {"forwarded": "for=10.0.0.1;by=1.2.3.4;host=cafe.de"}, True),
+        ("private", "::ffff:1.2.3.4", {"x-forwarded-for": "10.0.0.1"}, False),
+        ("private", "10.0.0.1", {"x-forwarded-for": "10.0.0.2, 1.2.3.4:80"}, False),
+        ("private", "10.0.0.1", {"x-forwarded-for": "by=, 1.2.3.4"}, False),
+        ("private", "10.0.0.1", {"x-forwarded-for": "10.0.0.2," * 200}, False),
+        ("private", "10.0.0.1", {"x-real-ip": "1.2.3.4"}, False),
+        ("private", "10.0.0.1", {"forwarded": 'for="[2a00::1]:80";proto=https'}, False),
+    ],
+)
+async def test_a_refused_context_gives_way_to_a_new_request(callers, peer, headers, is_accepted):
+    seen, headers = [], {"rendezvous-context": SENT} | headers
+    arrivals = Arrivals(start_requests=True, contexts_from=callers)
+
+    def app(*_):
+        seen.append(current_context().request_id == "sent")
+        return []
+
+    async def app_async(*_):
+        app()
+
+    environ = {f"HTTP_{name.upper().replace('-', '_')}": text for name, text in headers.items()}
+    wsgi.ContextMiddleware(app, admission=arrivals)(environ | {"REMOTE_ADDR": peer}, None)
+    pairs = [(name.encode(), text.encode()) for name, text in headers.items()]
+    scope = {"type": "http", "headers": pairs, "client": (peer, 1)}
+    await asgi.ContextMiddleware(app_async, admission=arrivals)(scope, None, None)
+    assert seen == [is_accepted] * 2
+
+
+def test_unknown_callers_are_an_error():
+    with pytest.raises(InvalidArgument, match=r"contexts_from.*anybody, private, nobody"):
+        Reception(contexts_from="friends")
+
+
+def write(own_bytes, headers=(), **given):
+    """Returns the id of a request that writes, and what we add to its response."""
+    arrivals = Arrivals(start_requests=True, cookie=JAR)
+    call = IncomingCall(headers, on_dropped=None, start_request=None, admission=arrivals, **given)
+    for service in ("orders", "cache"):
+        call.session.name_marker(IdFactory().branch_id(service), "p.1.2.3", is_registered=False)
+    own = iter([("link", "x" * own_bytes)])
+    return call.session.request_id, call.http_headers(is_secure=True, method="GET", own=own)
+
+
+@pytest.mark.parametrize("carrier", ["cookies", "tokens"])
+def test_our_headers_fit_beside_those_of_the_application(carrier):
+    for own_bytes in (*range(0, 3_300, 97), 5_000, 7_000):
+        header = ""
+        for _ in range(10):
+            value = header if carrier == "cookies" else header.partition("=")[2]
+            request_id, added = write(own_bytes, **{carrier: value})
+            size = own_bytes + sum(len(name) + len(text) + 4 for name, text in added.items())
+            assert size + 256 < (4_096 if own_bytes < 4_096 else 8_192)
+            header = added.get("set-cookie") or f"rendezvous={added['rendezvous-token']}"
+            header = header.partition(";")[0]
+            JAR.receive(header, following := Session.private("next"))
+            assert following.earlier.sessions[0].request_id == request_id
+        assert following.earlier.is_cut
+    assert write(3_800)[1] == {}
+
+
+def test_a_caller_learns_that_the_response_had_no_room():
+    for own_bytes, is_lost in ((3_000, False), (3_800, True)):
+        caller = Session(RendezvousContext("r"))
+        learn(caller, write(own_bytes, caller.context.to_headers())[1], None)
+        assert (LOST in caller.context.unacknowledged) == is_lost
+
+
+def test_many_or_long_values_cost_few_signatures(monkeypatch):
+    signed = []
+    monkeypatch.setattr(cookie, "_signature", lambda _, payload: signed.append(payload) or "no")
+    values = [*(f"{number}.x" for number in range(5_000)), "x" * 60_000]
+    JAR.with_tokens("", ",".join(values))
+    JAR.receive(";".join(f"rendezvous=c{one}" for one in values), Session.private("r"))
+    assert 0 < len(signed) <= 2 * cookie.VALUES_MAX
+    assert max(map(len, signed)) < 10
