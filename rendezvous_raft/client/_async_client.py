@@ -785,7 +785,7 @@ class AsyncClient:
         The stream does not reconnect. When it breaks, the generator raises, and the next call uses
         another endpoint if this one failed. After one hour, or when the client's TLS files change,
         it ends with a retryable `DeadlineExceeded`. Subscribe again whenever `error.retryable` is
-        true.
+        true. A node that is cut off from its cluster ends the stream with `NoLeader`.
 
         To end the stream yourself, close the generator. Closing the client ends it as well, even
         while you wait for the next event.
@@ -1085,6 +1085,7 @@ class AsyncClient:
         try:
             while True:
                 call.begin_attempt(self._hooks)
+                self._transport.send_scouts(call)
                 try:
                     answer = await self._transport.send(call, call.attempt)
                     break
@@ -1099,6 +1100,7 @@ class AsyncClient:
             result = call.succeed(answer)
         except RendezvousError as error:
             call.fail(error)
+            self._transport.send_scouts(call)  # the caller may wait again
             raise
         self._mistakes.check(result)
         return result
@@ -1109,12 +1111,12 @@ class AsyncClient:
         """Yields the messages of one stream, each with a function that credits its endpoint."""
         self._check_open()
         _messages.check_size(request)
-        endpoints = self._routes.home.endpoints
+        retries = self._routes.home
         if (router := self._routes.router) is not None:
             shard = router.shard_for(request) if shard is None else shard
-            endpoints = router.retries_of(shard).endpoints
-        endpoint = endpoints.choose(clock.monotonic())
-        succeeded = partial(endpoints.succeeded, endpoint)
+            retries = router.retries_of(shard)
+        endpoint = retries.for_stream(clock.monotonic())
+        succeeded = partial(retries.endpoints.succeeded, endpoint)
         try:
             async with aclosing(self._transport.stream(endpoint, method, request)) as answers:
                 async for answer in answers:
@@ -1122,7 +1124,7 @@ class AsyncClient:
         except DeadlineExceeded:
             raise  # the stream has reached its maximum age, which says nothing about the endpoint
         except RendezvousError as error:
-            endpoints.note(endpoint, error, clock.monotonic())
+            retries.note(method.kind, endpoint, error, clock.monotonic())
             raise
 
     def _timeout_s(self, timeout: Seconds | None, blocking_s: float | None = None) -> float:

@@ -5,20 +5,25 @@ Both clients and the registrations of the background share this module. Nothing 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, cast
 
 from google.protobuf.message import Message
 
-from rendezvous_raft.client import evidence, results
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
+from rendezvous_raft.client import _detours, evidence, results
 from rendezvous_raft.client._messages import (
+    CHECK_REQUEST,
     AnswerT,
     Draft,
     Method,
     Registered,
     ResultT,
     check_size,
+    seconds_of,
     set_duration,
 )
 from rendezvous_raft.client._policy import ANY, Attempt, Retries
@@ -31,7 +36,13 @@ from rendezvous_raft.client.arguments import (
 )
 from rendezvous_raft.client.checks import check_names, check_policy
 from rendezvous_raft.context import LOST, Session, current_session
-from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, VisibilityUnknown
+from rendezvous_raft.errors import (
+    DeadlineExceeded,
+    NotFound,
+    RendezvousError,
+    RequestExpired,
+    VisibilityUnknown,
+)
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX, NodeLimits
 from rendezvous_raft.system import clock
 from rendezvous_raft.types import WaitOutcome, identity_text
@@ -41,6 +52,7 @@ if TYPE_CHECKING:
 
 WAIT_S_MAX = NodeLimits().wait_timeout_ms_max / 1_000
 """Timeout of a wait for which the caller gives none."""
+_PATIENCE_MS_MAX = 2**32 - 1
 WAIT_PART_S_MIN = 0.1
 """Shortest timeout of a later call, if a wait needs several."""
 RETRY_S_MIN = 0.1
@@ -117,6 +129,10 @@ class Call(Generic[AnswerT, ResultT]):
     """Whether the node may keep the write for a later log entry."""
     shard: str | None = None
     """Where the call goes. None: where the request says, or to the only cluster."""
+    cut_off_patience_s: float = math.inf
+    """For a relay: after this time, a wait without a refuge goes back to the caller."""
+    extra_s: float = 0.0
+    """What a wait has got beyond `timeout_s`, because it was one of very many."""
     size_bytes: int = 0
     sent_at: float = 0.0
     """The monotonic time before which the current attempt has not begun."""
@@ -156,11 +172,19 @@ class Call(Generic[AnswerT, ResultT]):
         deadline = now + self.timeout_s
         self.attempt = retries.first(self.method.kind, now, deadline, self._blocked_until())
 
+    def scouts(self) -> Sequence[Scout]:
+        """Returns the scouts that the client must start before the next attempt of this call."""
+        retries = self._retries
+        if not (retries.detours.cut_off_at and isinstance(self.content, pb.WaitRequestRequest)):
+            return ()
+        endpoints = retries.detours.to_scout(clock.monotonic())
+        return [Scout(retries, endpoint, self.content.request_id) for endpoint in endpoints]
+
     def begin_attempt(self, hooks: Hooks | None) -> None:
         """Reports an attempt to the hooks. Raises the last error if it is too late for a retry."""
         attempt = self.attempt
         if attempt.error is not None:  # The clock decides, because a pause may end late.
-            left_s = self._started_at + self.timeout_s - clock.monotonic()
+            left_s = self._started_at + self.timeout_s + self.extra_s - clock.monotonic()
             if left_s < min(RETRY_S_MIN, self.timeout_s / 10):
                 raise attempt.error
         if hooks is not None:
@@ -179,7 +203,8 @@ class Call(Generic[AnswerT, ResultT]):
     def retry(self, error: RendezvousError, *, is_closed: bool, is_free: bool = False) -> None:
         """Chooses the next attempt, or raises the caller's error. A closed client allows none."""
         now, kind, until = clock.monotonic(), self.method.kind, self._blocked_until()
-        deadline = now if is_closed else self._started_at + self.timeout_s
+        deadline = now if is_closed else self._started_at + self.timeout_s + self.extra_s
+        failed = self.attempt
         self.attempt = self._retries.after(
             self.attempt,
             error,
@@ -189,6 +214,9 @@ class Call(Generic[AnswerT, ResultT]):
             blocked_until=until,
             is_free=is_free,
         )
+        stays = _detours.sends_back(error) and self.attempt.endpoint == failed.endpoint
+        if stays and now >= self._started_at + self.cut_off_patience_s:
+            raise error
         self.sent_at = now + self.attempt.pause_s
 
     def _blocked_until(self) -> float | None:
@@ -206,11 +234,22 @@ class Call(Generic[AnswerT, ResultT]):
             left_s = self.wait_s - elapsed_s
             # The wait timed out without an answer, so ask another node for the final state.
             set_duration(self.request, "timeout", left_s if left_s > 0 else attempt_s / 2)
+        if isinstance(self.content, pb.WaitRequestRequest):
+            patience_s = max(0.0, self.cut_off_patience_s - elapsed_s)
+            # Once its time is over, a wait needs an answer more than a better node.
+            has_time = self.wait_s is None or elapsed_s < self.wait_s
+            if has_time and len(self._retries.endpoints.names) > 1:
+                patience_s = min(patience_s, _detours.patience_s(attempt.number))
+            self.content.cut_off_patience_ms = math.ceil(min(1e3 * patience_s, _PATIENCE_MS_MAX))
         return attempt_s
 
     def succeed(self, answer: AnswerT | Registered) -> ResultT:
         """Converts the answer, and stores in the context what the answer proves."""
         self._retries.succeeded(self.method.kind, self.attempt)
+        if self._retries.detours.cut_off_at and self.method.is_write:
+            self._retries.detours.has_leader(self.attempt.endpoint, clock.monotonic())
+        if self.attempt.number > 1 and isinstance(answer, pb.WaitRequestResponse):
+            self._add_earlier_attempts(answer)
         if isinstance(answer, Message):
             result = self.method.convert(answer)
             cluster = identity_text(getattr(answer, "cluster_identity", 0))
@@ -232,6 +271,11 @@ class Call(Generic[AnswerT, ResultT]):
         else:
             self._fold(revision, cluster)
         return result
+
+    def _add_earlier_attempts(self, answer: pb.WaitRequestResponse) -> None:
+        if answer.outcome != types.WAIT_OUTCOME_IMMEDIATE:
+            earlier_s = self.sent_at - self._started_at
+            set_duration(answer, "blocked_for", seconds_of(answer.blocked_for) + earlier_s)
 
     def _fold(self, revision: int, cluster_identity: str) -> None:
         """Raises the revision of the current context, unless the answer is from another shard.
@@ -269,6 +313,29 @@ class Call(Generic[AnswerT, ResultT]):
             )
         elif self.session is not None:
             self.session.withdraw(self.registers)
+
+
+class Scout:
+    """One attempt of a linearizable read, which shows whether an endpoint has a leader.
+
+    It names the request of a wait, so that a gateway asks the right shard.
+    """
+
+    def __init__(self, retries: Retries, endpoint: str, request_id: str) -> None:
+        self._detours, timeout_s = retries.detours, retries.policy.attempt_s_max
+        request = pb.CheckRequestRequest(
+            request_id=request_id, consistency=types.CONSISTENCY_LINEARIZABLE
+        )
+        self.call = Call(CHECK_REQUEST, request, timeout_s)
+        self.attempt = Attempt(endpoint, clock.monotonic() + timeout_s, 0.0, 1)
+
+    def end(self, error: RendezvousError | None) -> None:
+        """Notes the outcome."""
+        endpoint = self.attempt.endpoint
+        if error is None or isinstance(error, NotFound | RequestExpired):
+            self._detours.has_leader(endpoint, clock.monotonic())
+        else:
+            self._detours.failed(endpoint)
 
 
 def _proven_by_read(revision: int) -> int:
@@ -352,7 +419,7 @@ def end_wait(
             raise DeadlineExceeded(
                 f"the writes of {', '.join(services) or 'the request'} are not visible here after"
                 f" {result.blocked_for:.1f} s. Still open:"
-                f" {open_ids or 'a branch that is not registered'}",
+                f" {open_ids or 'a branch that the node has not named'}",
                 details={"evidence": evidence.Reason.TIMEOUT.value},
             )
         evidence.count(evidence.Reason.TIMEOUT)

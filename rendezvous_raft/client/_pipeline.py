@@ -9,6 +9,10 @@ When the stream breaks, the writes on it may or may not have happened. They fail
 `Disconnected`, and the client sends them again with the same ids. Calls that were not sent yet fail
 with an error which says that they did not happen.
 
+Thousands of waits can time out together, and each answer takes its turn in the node and in this
+process. A retry would only add to that work. So a wait gets more time in a crowd, and while its
+stream delivers the timeouts of others.
+
 gRPC cannot fork while a stream is open. So an idle stream ends, at the latest before a fork.
 """
 
@@ -70,6 +74,15 @@ TIMER_STEP_S = 0.005
 WAKES_PER_TURN = 128
 """Callers that one turn of an event loop wakes. Each waking makes objects that live until the next
 turn. Several hundred of them start the garbage collector, which then visits every waiting call."""
+TIMER_S_PER_CALL = 0.00001
+"""With many calls, the timer runs more rarely."""
+CROWD_CALLS_MIN = 100
+CROWD_S_PER_CALL = 0.001
+CROWD_S_MAX = 4.0
+"""The extra time of a wait for each call beyond the first ones, and for all of them."""
+NEXT_TIMEOUT_S = 1.0
+EXTRA_S_MAX = 30.0
+"""How long a wait stays after the timeout of another one has arrived, and after all of them."""
 _REGISTRATIONS = ("register_branch", "register_branches")
 
 timer = background.Scheduler("rendezvous-timer")
@@ -117,8 +130,9 @@ class Item(Generic[AnswerT]):
     """
 
     __slots__ = (
-        "deadline", "error", "is_over", "is_write", "loop", "may_delay", "method", "pipeline",
-        "place", "request", "result", "sequence", "size_bytes", "started_at", "stream", "wake",
+        "deadline", "error", "extra_s", "is_over", "is_write", "loop", "may_delay", "method",
+        "pipeline", "place", "request", "result", "sequence", "size_bytes", "started_at", "stream",
+        "wait", "wake",
     )  # fmt: skip
 
     def __init__(
@@ -135,6 +149,8 @@ class Item(Generic[AnswerT]):
         self.method, self.request, self.size_bytes = call.method, call.content, call.size_bytes
         self.may_delay = call.may_delay
         """Whether the node may keep it for a later log entry."""
+        self.wait = None if call.wait_s is None else call
+        self.extra_s = 0.0
         self.sequence = 0
         self.pipeline: Pipeline | None = None
         self.stream: _Stream | None = None
@@ -145,6 +161,13 @@ class Item(Generic[AnswerT]):
         self.place: int | None = None
         """Its place among the calls of a series that share `result`."""
         self.error: RendezvousError | None = None
+
+    def allow(self, extra_s: float) -> None:
+        """Lets a wait end so much later than planned. Its call keeps the time for a retry."""
+        if self.wait is not None and (more_s := extra_s - self.extra_s) > 0:
+            self.extra_s = extra_s
+            self.deadline += more_s
+            self.wait.extra_s = max(self.wait.extra_s, extra_s)
 
     def answer(self) -> AnswerT | Registered | None:
         """Returns the answer, or raises the error. None: the call must travel alone."""
@@ -181,6 +204,8 @@ class _Stream:
     is_aborted: bool = False
     has_answered: bool = False
     takes_series: bool = False
+    timed_out_at: float = -math.inf
+    """When it has last delivered the answer to a wait that timed out."""
     ended: threading.Event = field(default_factory=threading.Event)
 
     def ring(self) -> None:
@@ -273,8 +298,9 @@ class Pipeline:
         """Ends calls whose time is over."""
         expired: list[AnyItem] = []
         with self._lock:
+            extra_s = self._crowd_s()
             for item in items:
-                if not item.is_over:
+                if not (item.is_over or self._prolong(item, extra_s)):
                     item.error = self._why_unanswered(item)
                     self._end_item(item)
                     expired.append(item)
@@ -372,6 +398,22 @@ class Pipeline:
                 stream.ring()
         return True
 
+    def _crowd_s(self) -> float:
+        return crowd_s(len(self._queued) + sum(len(one.in_flight) for one in self._streams))
+
+    def _prolong(self, item: AnyItem, extra_s: float) -> bool:
+        """Gives a wait more time if its answer may only be queued. Returns whether it has any."""
+        if item.wait is None:
+            return False
+        item.allow(extra_s)
+        if item.stream is not None:
+            planned = item.deadline - item.extra_s
+            item.allow(min(item.stream.timed_out_at + NEXT_TIMEOUT_S - planned, EXTRA_S_MAX))
+        if item.deadline <= clock.monotonic():
+            return False
+        self._set_timer(item.deadline)
+        return True
+
     def _why_unanswered(self, item: AnyItem) -> RendezvousError:
         timeout_s = item.deadline - item.started_at
         if item.stream is not None or item.method.kind is CallKind.READ:
@@ -389,13 +431,15 @@ class Pipeline:
     def _take(self, stream: _Stream) -> list[AnyItem]:
         """Moves the calls of one batch from the queue to the stream."""
         items: list[AnyItem] = []
-        size_bytes, queued = 0, self._queued
+        size_bytes, queued, extra_s = 0, self._queued, self._crowd_s()
         while queued and stream is self._stream and len(items) < BATCH_CALLS_MAX:
             size_bytes += queued[0].size_bytes
             if items and size_bytes > BATCH_BYTES_MAX:
                 break
             item = queued.popleft()
             if not item.is_over:
+                if extra_s and item.wait is not None:  # the node's timeout has not begun yet
+                    item.allow(min(extra_s + clock.monotonic() - item.started_at, EXTRA_S_MAX))
                 item.stream = stream
                 stream.in_flight[item.sequence] = item
                 items.append(item)
@@ -474,6 +518,8 @@ class Pipeline:
                         item.result, item.place = first, place
                     elif kind != "failure":
                         item.result = getattr(result, item.method.execute_field)
+                        if item.wait is not None and result.wait_request.timed_out:
+                            stream.timed_out_at = clock.monotonic()
                     elif result.failure.details.get("field") != "items.operation":
                         item.error = error_from_failure(result.failure)
                     elif not item.is_write:  # the node does not know the operation
@@ -514,7 +560,8 @@ class Pipeline:
             if self._streams:
                 times.append(now + END_S_MAX)
             if times:
-                self._set_timer(max(min(times), now + TIMER_STEP_S))
+                step_s = max(TIMER_STEP_S, TIMER_S_PER_CALL * len(items))
+                self._set_timer(max(min(times), now + step_s))
         self.expire([item for item in items if item.deadline <= now])
 
     def _end_idle_streams(self, now: float) -> None:
@@ -529,6 +576,11 @@ class Pipeline:
         if is_idle and current is not None and not (current.in_flight or self._queued):
             self._stream, current.retire_at = None, now + END_S_MAX / 2
             current.ring()
+
+
+def crowd_s(calls: int) -> float:
+    """Returns the extra time of a wait among so many calls."""
+    return min(CROWD_S_MAX, max(0, calls - CROWD_CALLS_MIN) * CROWD_S_PER_CALL)
 
 
 def _in_series(items: list[AnyItem]) -> Iterator[Sequence[AnyItem]]:

@@ -17,6 +17,7 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
    and the pauses limit the load. So are those of the background, whose queue limits the load.
 6. After an attempt of a write with an unknown outcome, the call can only succeed or end with an
    unknown outcome, because the first attempt may have changed something.
+7. Reads and calls that block avoid a node that is cut off from its cluster; see `_detours.py`.
 """
 
 from __future__ import annotations
@@ -26,9 +27,11 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from rendezvous_raft.client._detours import Detours, sends_back
 from rendezvous_raft.errors import (
     Disconnected,
     InternalError,
+    NoLeader,
     Overloaded,
     RendezvousError,
     Unavailable,
@@ -187,6 +190,10 @@ class Endpoints:
             self._failures[name] = 0
             self._resting_until[name] = 0.0
 
+    def in_service(self, now: float) -> Sequence[str]:
+        """Returns the endpoints that the client does not avoid, or all if it avoids all."""
+        return [name for name in self.names if self._resting_until[name] <= now] or self.names
+
     def have_all_failed(self, since: float) -> bool:
         """Returns whether each endpoint has failed since a time, and has not recovered."""
         return all(self._failures[n] and self._resting_until[n] > since for n in self.names)
@@ -216,6 +223,7 @@ class Retries:
         self.write_endpoints = Endpoints(endpoints, policy)
         """What writes know of them. A node without a leader serves many reads, so a successful read
         must not send the next write there."""
+        self.detours = Detours(self.endpoints.names)
         self.budget = RetryBudget(policy)
         self.chance = chance
         self.failed_at = -math.inf
@@ -227,7 +235,27 @@ class Retries:
         """Returns the first attempt of a call. The arguments are those of `after`."""
         if kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now, deadline, blocked_until)
-        return Attempt(self._endpoints_for(kind).choose(now), deadline, 0.0, 1)
+        endpoint = self._endpoints_for(kind).choose(now)
+        if self.detours.cut_off_at and (kind is _READ or blocked_until is not None):
+            endpoint = self.detours.around(endpoint, now)
+        return Attempt(endpoint, deadline, 0.0, 1)
+
+    def for_stream(self, now: float) -> str:
+        """Returns the endpoint for a subscription or a watch."""
+        if self.detours.cut_off_at:
+            return self.detours.for_stream(self.endpoints.in_service(now), now)
+        return self.endpoints.choose(now)
+
+    def note(self, kind: CallKind, name: str, error: RendezvousError, now: float) -> None:
+        """Notes what a failed attempt or stream says about its endpoint."""
+        if isinstance(error, NoLeader):
+            self.detours.lacks_leader(name, now)
+        elif _is_fault_of_endpoint(error):
+            self.detours.failed(name)
+        if sends_back(error):
+            self.endpoints.succeeded(name)  # it may be the only one that answers
+        else:
+            self._endpoints_for(kind).note(name, error, now)
 
     def succeeded(self, kind: CallKind, attempt: Attempt) -> None:
         """Notes that an attempt has succeeded."""
@@ -257,7 +285,11 @@ class Retries:
         nothing from the budget.
         """
         endpoints = self._endpoints_for(kind)
-        endpoints.note(failed.endpoint, error, now)
+        self.note(kind, failed.endpoint, error, now)
+        if sends_back(error) and now < deadline:  # the patience of the attempt replaces a pause
+            deadline = self._attempt_deadline(now, deadline, blocked_until)
+            endpoint = self.detours.around(failed.endpoint, now)
+            return Attempt(endpoint, deadline, 0.0, failed.number + 1, error, (), failed.pauses)
         is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite
         final = _final(error, failed.error if is_in_doubt else None)
         if failed.error is not None and _says_more(failed.error, final):

@@ -113,6 +113,8 @@ class Relay(AsyncClient):
             if wait_s > 0:
                 call.wait_s = wait_s
                 call.timeout_s = min(timeout_s, wait_s + checks.WAIT_MARGIN_S_MAX)
+        if name == "WaitRequest" and request.HasField("cut_off_patience_ms"):
+            call.cut_off_patience_s = request.cut_off_patience_ms / 1_000
         return await self._call(call)
 
     async def receive(self, name: str, request: Message, shard: str) -> AsyncGenerator[Message]:

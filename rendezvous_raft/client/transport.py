@@ -31,7 +31,7 @@ import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import background
-from rendezvous_raft.client._calls import Call, Routes
+from rendezvous_raft.client._calls import Call, Routes, Scout
 from rendezvous_raft.client._connections import (
     STREAM_S_MAX,
     Connections,
@@ -46,7 +46,7 @@ from rendezvous_raft.client._errors import (
     has_lost_connection,
 )
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
-from rendezvous_raft.client._pipeline import Item, Loop, Pipeline, StreamCall, call_in
+from rendezvous_raft.client._pipeline import Item, Loop, Pipeline, StreamCall, call_in, timer
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -229,6 +229,26 @@ class Transport:
             future.add_done_callback(lambda _: call_in(loop, wake))
             return _Unary(future, stack.pop_all(), partial(self._note_shards, call, attempt))
 
+    def send_scouts(self, call: Call[AnswerT, ResultT]) -> None:
+        """Lets the timer's thread send the scouts that a call needs, if any. Never blocks."""
+        for scout in call.scouts():
+            self._send_scout(scout)
+
+    def _send_scout(self, scout: Scout) -> None:
+        sent: list[Sent[Any]] = []
+
+        def advance() -> None:
+            try:
+                if sent and sent[-1].answer() is not None:
+                    scout.end(None)
+                else:
+                    call, attempt = scout.call, scout.attempt
+                    sent.append(self.start(call, attempt, advance, timer, is_alone=bool(sent)))
+            except RendezvousError as error:
+                scout.end(error)
+
+        call_in(timer, advance)
+
     @property
     def node_delay_s(self) -> float:
         """How long the node that has answered last delays the writes that nobody waits for."""
@@ -377,8 +397,10 @@ class SyncTransport(Transport):
                 pipeline.submit(item)
                 pipeline.flush()
                 # Not only the timer: a signal handler may call while this thread has a lock.
-                if not ended.acquire(timeout=item.deadline - item.started_at):
+                while not ended.acquire(timeout=max(0.0, item.deadline - clock.monotonic())):
                     pipeline.expire([item])
+                    if item.is_over:
+                        break
             except BaseException:
                 item.cancel()
                 raise

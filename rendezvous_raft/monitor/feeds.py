@@ -80,7 +80,7 @@ class FeedTarget(Protocol):
         ...
 
     def is_idle(self) -> bool:
-        """Returns whether no branch is pending."""
+        """Returns whether the monitor knows that no branch is pending."""
         ...
 
 
@@ -149,6 +149,11 @@ class Feeds:
         self._events += 1
         if self.are_resting and self._events >= self._events_to_wake:
             self._needed.ring()
+
+    def end_rest(self) -> None:
+        """Follows the feeds again, because no subscription can say when they are needed."""
+        self._events_to_wake = 0
+        self._needed.ring()
 
     def take(self, branch_id: BranchId) -> bool:
         """Returns whether a branch that was just delivered is known to be visible."""

@@ -418,6 +418,8 @@ class Monitor:
             self._streaming_until = _now()
         self._synced.clear()
         self._synced_shards.discard(shard)
+        if self._feeds is not None and self.closes_early():
+            self._feeds.end_rest()
 
     def _shards_changed(self) -> None:
         """Starts over with new subscriptions and closers."""
@@ -476,8 +478,8 @@ class Monitor:
         return is_late and not self._selection.tags and _now() >= self._early_from
 
     def is_idle(self) -> bool:
-        """Returns whether no branch is pending."""
-        return not self._pending
+        """Returns whether the monitor knows that no branch is pending."""
+        return not self._pending and self._synced.is_set()
 
     def feeds_changed(self) -> None:
         """Probes less often while the feeds report everything, and as usual otherwise."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Protocol
 
 from rendezvous_raft.core.commands import Close, NewBranch, Scope
@@ -113,6 +114,8 @@ class WaitQuery:
     somewhere (`queries.recognise`)."""
     continues: bool = False
     """Whether the caller waits again after a timeout, which is then no outcome to report."""
+    cut_off_patience_s: float = math.inf
+    """After this time from its start, it does not stay blocked on a node that is cut off."""
 
 
 @value
@@ -352,6 +355,8 @@ class SubscriptionKey:
     """False for a subscriber that only observes, and closes nothing (N1)."""
     looks_up: bool = True
     """Whether it also gets branches that are not registered (T7)."""
+    needs_leader: bool = False
+    """Whether a node that is cut off ends the stream. The original's clients know one node only."""
 
 
 @value

@@ -6,6 +6,8 @@ sends a pulse, which advances the cluster time, and then lets requests expire (`
 removes the group members of nodes that it has lost, and activates a newer version of commands once
 every member can apply it.
 
+A node that is cut off from its cluster sends waits and subscribers to other nodes (`cut_off.py`).
+
 The cluster time is the sum of what the leaders' monotonic clocks measured between their pulses,
 with a limit per pulse. A new leader starts from zero. So the cluster time may lag behind real time
 and never runs ahead of it. A cluster without data and without writes gets no pulses.
@@ -36,6 +38,7 @@ from rendezvous_raft.node.ports import (
     IdSource,
     Replicator,
 )
+from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import NodeName, Revision, Role, identity_text
 
@@ -58,6 +61,7 @@ class Housekeeping:
         leases: LeaseKeeper,
         groups: GroupKeeper,
         names: Names,
+        subscriptions: Subscriptions,
         set_stalled: Callable[[str | None], None],
     ) -> None:
         self._replicator = replicator
@@ -68,6 +72,7 @@ class Housekeeping:
         self._leases = leases
         self._groups = groups
         self._names = names
+        self._subscriptions = subscriptions
         self._expiry = Expiry(replicator, limits, ids, waits)
         self._started_ms = clock.wall_ms() - 1
         self._set_stalled = set_stalled
@@ -94,6 +99,8 @@ class Housekeeping:
         self._set_stalled(_stall_reason(status))
         if status.halted is not None:
             return
+        self._waits.impatient.review()
+        self._subscriptions.end_if_cut_off()
         self._leases.end_strays()
         self._groups.keep()
         self._names.keep()

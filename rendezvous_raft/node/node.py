@@ -189,6 +189,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self._housekeeping = self._new_housekeeping()
         self._housekeeping_task: asyncio.Task[None] | None = None
         replicator.set_listener(self._on_applied, self._on_state_replaced)
+        replicator.set_halt_listener(lambda why: self._set_stalled(f"this node has halted: {why}"))
 
     def _new_housekeeping(self) -> Housekeeping:
         return Housekeeping(
@@ -200,6 +201,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             leases=self._leases,
             groups=self._groups,
             names=self.names,
+            subscriptions=self._subscriptions,
             set_stalled=self._set_stalled,
         )
 
@@ -530,6 +532,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             LimitExceeded: too many subscribers watch the same service and region on this node, or
                 the group has too many members.
             SubscriptionOverflow: the caller read too slowly. Subscribe again.
+            NoLeader: this node is cut off from its cluster. Subscribe on another one.
             Draining, NotReady: this node shuts down or has halted. Subscribe on another one.
         """
         return self._subscriptions.subscribe(key)

@@ -40,6 +40,7 @@ from rendezvous_raft.node.conditions import (
     Waiter,
     Wakes,
 )
+from rendezvous_raft.node.cut_off import ImpatientWaits
 from rendezvous_raft.node.leases import LeaseKeeper
 from rendezvous_raft.node.look_ups import LookUps
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
@@ -56,6 +57,8 @@ SLICE_S = 0.01
 """Time that evaluating waits may take at once."""
 SMALL_BRANCHES_MAX = 8
 """A wait for so few branches costs less than its parking, and takes no turns with others."""
+LISTED_TIMEOUTS_MAX = 32
+"""While more waits have timed out, a busy node lists no open branches of large requests."""
 SHARE = 4
 """Evaluating waits takes at most one part in this many of the event loop's time."""
 
@@ -107,6 +110,7 @@ class ParkedWaits:
         self._pauses = False
         """Whether the evaluations pause."""
         self._alarms = Alarms(clock, self._alarm_rang)
+        self.impatient = ImpatientWaits(replicator, clock, self._send_back)
         self._woken: dict[Waiter, None] = {}
         self._timed_out: OrderedDict[Waiter, None] = OrderedDict()
         """Both wait for their answers."""
@@ -134,6 +138,7 @@ class ParkedWaits:
         try:
             if not is_fresh(self._replicator, query.freshness):
                 waiter.catching_up = asyncio.get_running_loop().create_task(self._catch_up(waiter))
+                self.impatient.add(waiter)
                 return waiter
             refuse_other_cluster(self._replicator, query.freshness, query.request_id)
             answer = self._look(waiter)
@@ -141,6 +146,7 @@ class ParkedWaits:
             self._end(waiter, error)
             raise
         if answer is None:
+            self.impatient.add(waiter)
             return waiter
         self._end(waiter, answer)
         return answer
@@ -180,6 +186,10 @@ class ParkedWaits:
             self._end(waiter, outcome)
             on_end(outcome)
 
+    def _send_back(self, waiter: Waiter, error: errors.RendezvousError) -> None:
+        if waiter not in self._woken:
+            self._deliver(waiter, error)
+
     def _end(self, waiter: Waiter, outcome: WaitAnswer | Exception | None = None) -> None:
         """Removes every trace of a wait (G7). Without an outcome, it was cancelled."""
         waiter.is_in_progress, waiter.error = False, None
@@ -188,6 +198,7 @@ class ParkedWaits:
             waiter.catching_up = None
         if waiter.has_condition:
             self._unpark(waiter)
+        self.impatient.remove(waiter)
         self._admission.wait_ended()
         self._report(waiter, outcome)
 
@@ -304,15 +315,20 @@ class ParkedWaits:
             asyncio.get_running_loop().call_soon(self._answer)
 
     def _answer(self) -> None:
-        """Answers all woken waits. Many waits can time out together, so it answers one of those."""
+        """Answers all woken waits, and those that have timed out for one slice of time.
+
+        The latter do not pause with the evaluations, because their callers give up soon.
+        """
         self._is_answering = False
         for waiter in tuple(self._woken):
             self._step(waiter, self._answer_woken)
-        if self._timed_out and not self._pauses:
+        end_s = self._clock.monotonic_s() + SLICE_S
+        while self._timed_out:
             waiter, _ = self._timed_out.popitem(last=False)
             self._step(waiter, self._answer_timed_out)
-            if self._timed_out:
+            if self._clock.monotonic_s() >= end_s:
                 self._answer_soon()
+                return
 
     def _answer_woken(self, waiter: Waiter) -> WaitAnswer:
         if waiter.error is not None:
@@ -323,7 +339,8 @@ class ParkedWaits:
 
     def _answer_timed_out(self, waiter: Waiter) -> WaitAnswer:
         condition = waiter.condition
-        self._evaluate(condition)  # when the time and a change arrive together, the change wins
+        # When the time and a change arrive together, the change wins.
+        self._evaluate(condition, pays=False)
         if waiter in self._woken:
             return self._answer_woken(waiter)
         if waiter.deadline_s < waiter.started_s + waiter.query.timeout_s:
@@ -332,8 +349,14 @@ class ParkedWaits:
                 "instead, use a deadline that is longer than the timeout of the wait",
                 revision=condition.revision,
             )
-        begun_s = self._clock.monotonic_s()
-        answer = condition.answer_timed_out(self._blocked_for_s(waiter), self._clock.wall_ms())
+        begun_s, blocked_for_s = self._clock.monotonic_s(), self._blocked_for_s(waiter)
+        request = self._replicator.state.state.requests.get(condition.request_id)
+        if request is None or len(request.open_branches) <= SMALL_BRANCHES_MAX:
+            return condition.answer_timed_out(blocked_for_s, self._clock.wall_ms())
+        if self._pauses and len(self._timed_out) > LISTED_TIMEOUTS_MAX:
+            known = queries.is_known(request, condition.scope)
+            return WaitAnswer(WaitOutcome.TIMED_OUT, blocked_for_s, condition.revision, (), known)
+        answer = condition.answer_timed_out(blocked_for_s, self._clock.wall_ms())
         self._pay(begun_s)
         return answer
 
@@ -353,7 +376,7 @@ class ParkedWaits:
                 self._due[request_id] = conditions
             self._evaluate(condition)
 
-    def _evaluate(self, condition: Condition) -> None:
+    def _evaluate(self, condition: Condition, *, pays: bool = True) -> None:
         """Evaluates a condition, and wakes its waits if it is over."""
         if condition.is_over or not condition.waiters:
             return
@@ -361,7 +384,8 @@ class ParkedWaits:
         begun_s = self._clock.monotonic_s()
         condition.evaluate(self._clock.wall_ms())
         self._follow(condition, held_by, unconfirmed_since)
-        self._pay(begun_s)
+        if pays:
+            self._pay(begun_s)
 
     def _follow(
         self, condition: Condition, held_by: BranchId | None, unconfirmed_since: Revision | None
@@ -410,8 +434,6 @@ class ParkedWaits:
     def _go_on(self) -> None:
         self._pauses = False
         self._evaluate_due()
-        if self._timed_out:
-            self._answer_soon()
 
     @contextmanager
     def released_early(

@@ -12,6 +12,11 @@ group members in its replica which member owns a branch (`core/groups.py`). Afte
 applied commands, a node makes sure that each group member it serves has been sent, or will be sent,
 every open branch that this member owns now. So every open branch has a watcher. Until a subscriber
 has become a member, it gets nothing. If that takes too long, it gets every branch.
+
+A node that is cut off from its cluster has no changes to send. It ends its streams, so that their
+subscribers look for another node. A new subscriber still gets the list first, because a monitor in
+an isolated region can release the waits for those branches. It does not get `Synced`: a monitor
+would report that it is ready, and would forget the branches that the outdated list lacks.
 """
 
 from __future__ import annotations
@@ -41,6 +46,7 @@ from rendezvous_raft.node.calls import (
     SubscriptionKey,
     Synced,
 )
+from rendezvous_raft.node.cut_off import cut_off_error
 from rendezvous_raft.node.groups import GroupKeeper, GroupMembership, Owners
 from rendezvous_raft.node.ports import NodeObserver, Replicator
 from rendezvous_raft.node.rejections import wrong_shard
@@ -327,7 +333,13 @@ class Subscriptions:
         turn = self._admission.turn_for_long_read
         try:
             while True:
-                yield await subscriber.take(read_part, read_changes, turn)
+                batch = await subscriber.take(read_part, read_changes, turn)
+                is_listed = isinstance(batch[-1], Synced)
+                if is_listed and key.announces and (reason := self._cut_off_for(key)):
+                    self._end_cut_off(subscriber, reason)
+                    batch.pop()
+                if batch:
+                    yield batch
         finally:
             self._detach(subscriber)
 
@@ -357,7 +369,7 @@ class Subscriptions:
         subscriber.membership = self._groups.join(
             subscriber.key, lambda error: self._refuse_member(subscriber, error)
         )
-        if not self._groups.is_active:
+        if not self._groups.is_active or self._cut_off_for(subscriber.key):
             self._begin(subscriber)
             return
         patience_s = self._limits.group_join_ms_max / 1000
@@ -593,6 +605,22 @@ class Subscriptions:
                 for subscriber in list(feed.subscribers):
                     self._observer.subscription_resync(reason)
                     self._end(subscriber, error)
+
+    def end_if_cut_off(self) -> None:
+        """Ends the streams that have got their lists, if this node is cut off."""
+        if (reason := self._replicator.cut_off) is None:
+            return
+        feeds = [feed for regions in self._by_service.values() for feed in regions.values()]
+        for subscriber in [one for feed in feeds for one in feed.subscribers]:
+            if subscriber.key.needs_leader and subscriber.begun and subscriber.list_end is None:
+                self._end_cut_off(subscriber, reason)
+
+    def _cut_off_for(self, key: SubscriptionKey) -> str | None:
+        return self._replicator.cut_off if key.needs_leader else None
+
+    def _end_cut_off(self, subscriber: Subscriber, reason: str) -> None:
+        self._observer.subscription_resync("cut_off")
+        self._end(subscriber, cut_off_error(reason))
 
     def counts(self) -> dict[tuple[Service, Region], int]:
         """Returns the number of subscribers per service and region."""

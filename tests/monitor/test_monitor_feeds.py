@@ -367,6 +367,21 @@ def test_the_feeds_do_not_rest_while_the_cluster_cannot_register():
     feeding(story)
 
 
+def test_a_monitor_that_reaches_no_leader_is_not_ready_and_follows_its_feeds():
+    async def story(bench, probe):
+        probe.answers_every_s = 0.02
+        await advance(3 * REVIEW_S)
+        assert bench.monitor.statistics().feeds_resting
+        bench.service.list_faults += [NoLeader("cut off")] * 100
+        bench.service.break_streams(NoLeader("cut off"))
+        for _ in range(30):
+            await advance(REVIEW_S / 10)
+            statistics = bench.monitor.statistics()
+            assert (statistics.ready, statistics.feeds_resting) == (False, False)
+
+    feeding(story)
+
+
 def test_closes_are_not_delayed_while_early_closes_pause():
     # semantics: W8.2
     async def may_delay(bench, probe, name):

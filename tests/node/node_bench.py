@@ -219,6 +219,7 @@ class NodeBench:
         waits = self.node._waits
         assert waits._parked == waits._requiring == waits._alarms._by_ms == waits._woken == {}
         assert not waits._timed_out
+        assert waits.impatient._timers == waits.impatient._without_timer == {}
         assert self.node._awaited_branches._futures == {}
         assert len(self.node._request_streams) == 0
         assert self.node._request_streams._watchers == {}

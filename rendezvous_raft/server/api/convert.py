@@ -7,6 +7,7 @@ the limit.
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, TypeAlias, cast
@@ -107,6 +108,8 @@ if TYPE_CHECKING:
 _Names: TypeAlias = tuple[Service, Tag, BranchKind, tuple[Region, ...], Zone]
 _checked_names: dict[object, _Names] = {}
 """Names of branches that are valid, by what the client sent. Most branches have the same."""
+_RELEASED_PATIENCE_S = 3.0
+"""Released SDKs name no patience. They try all their endpoints after an error, and then return."""
 _CHECKED_NAMES_MAX = 256
 _CHECKED_BYTES_MAX = 32 * 1024
 _REGIONS_READ_MAX = 8
@@ -324,7 +327,9 @@ def known_request_id(text: str) -> RequestId:
     return RequestId(check_id(text, "request_id"))
 
 
-def wait_query(request: pb.WaitRequestRequest, limits: NodeLimits) -> WaitQuery:
+def wait_query(
+    request: pb.WaitRequestRequest, limits: NodeLimits, *, is_item: bool = False
+) -> WaitQuery:
     """Converts a wait (R1 to R4). The timeout is the node's maximum if absent or longer."""
     timeout_max_s = 0.0 if request.look_once else limits.wait_timeout_ms_max / 1000
     timeout_s = duration_s(request.timeout, "timeout") or timeout_max_s
@@ -337,7 +342,17 @@ def wait_query(request: pb.WaitRequestRequest, limits: NodeLimits) -> WaitQuery:
         _await_registration_s(request, timeout_max_s),
         freshness(request),
         continues=request.continues,
+        cut_off_patience_s=_cut_off_patience_s(request, timeout_s, is_item=is_item),
     )
+
+
+def _cut_off_patience_s(
+    request: pb.WaitRequestRequest, timeout_s: float, *, is_item: bool
+) -> float:
+    if request.HasField("cut_off_patience_ms"):
+        return request.cut_off_patience_ms / 1000
+    is_long_item = is_item and timeout_s >= 2 * _RELEASED_PATIENCE_S
+    return _RELEASED_PATIENCE_S if is_long_item else math.inf
 
 
 def _required_branches(branch_ids: Iterable[str]) -> tuple[BranchId, ...]:
@@ -460,5 +475,6 @@ def subscription_key(request: pb.SubscribeRequest) -> SubscriptionKey:
         resume_revision=Revision(request.resume_revision),
         announces=not request.observe_only,
         looks_up=not request.observe_only,
+        needs_leader=True,
         cluster_identity=request.cluster_identity,
     )

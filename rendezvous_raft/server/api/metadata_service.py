@@ -220,8 +220,8 @@ class MetadataService:
         """Returns the steps of `wait_request`."""
         return WaitSteps(self._read_wait, self._node.begin_wait, self._fill_wait)
 
-    def _read_wait(self, request: pb.WaitRequestRequest, _call: Call) -> WaitQuery:
-        return convert.wait_query(request, self._node.limits)
+    def _read_wait(self, request: pb.WaitRequestRequest, call: Call) -> WaitQuery:
+        return convert.wait_query(request, self._node.limits, is_item=call.sequence is not None)
 
     def _fill_wait(
         self, response: pb.WaitRequestResponse, query: WaitQuery, answer: WaitAnswer

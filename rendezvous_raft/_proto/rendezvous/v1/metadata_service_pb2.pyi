@@ -943,6 +943,7 @@ class WaitRequestRequest(_message.Message):
     CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
     LOOK_ONCE_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
+    CUT_OFF_PATIENCE_MS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Id of the request."""
     min_revision: _builtins.int
@@ -957,6 +958,12 @@ class WaitRequestRequest(_message.Message):
     """
     continues: _builtins.bool
     """True if the caller does not give up after a timeout. The metrics leave such a timeout out."""
+    cut_off_patience_ms: _builtins.int
+    """How long the wait may stay blocked on a node that is cut off from its cluster, counted from the
+    start of the call. The node then fails it with the code `no_leader` and the detail `cut_off`.
+    Try another node, and return with more patience if none has a leader. Absent: a unary wait
+    stays until its timeout, and an item of Execute with a timeout of 6 s or more stays for 3 s.
+    """
     @_builtins.property
     def scope(self) -> _types_pb2.Scope:
         """Branches to wait for; absent: all branches of the request."""
@@ -990,12 +997,15 @@ class WaitRequestRequest(_message.Message):
         cluster_identity: _builtins.int = ...,
         look_once: _builtins.bool = ...,
         continues: _builtins.bool = ...,
+        cut_off_patience_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["await_registration", b"await_registration", "scope", b"scope", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cut_off_patience_ms", b"_cut_off_patience_ms", "await_registration", b"await_registration", "cut_off_patience_ms", b"cut_off_patience_ms", "scope", b"scope", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["await_registration", b"await_registration", "cluster_identity", b"cluster_identity", "consistency", b"consistency", "continues", b"continues", "look_once", b"look_once", "min_revision", b"min_revision", "request_id", b"request_id", "required_branches", b"required_branches", "scope", b"scope", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cut_off_patience_ms", b"_cut_off_patience_ms", "await_registration", b"await_registration", "cluster_identity", b"cluster_identity", "consistency", b"consistency", "continues", b"continues", "cut_off_patience_ms", b"cut_off_patience_ms", "look_once", b"look_once", "min_revision", b"min_revision", "request_id", b"request_id", "required_branches", b"required_branches", "scope", b"scope", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cut_off_patience_ms: _TypeAlias = _typing.Literal["cut_off_patience_ms"]  # noqa: Y015
+    _WhichOneofArgType__cut_off_patience_ms: _TypeAlias = _typing.Literal["_cut_off_patience_ms", b"_cut_off_patience_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cut_off_patience_ms) -> _WhichOneofReturnType__cut_off_patience_ms | None: ...
 
 Global___WaitRequestRequest: _TypeAlias = WaitRequestRequest  # noqa: Y015
 

@@ -1,0 +1,95 @@
+"""Leads blocking calls and streams around nodes that are cut off. Does no I/O and reads no clock.
+
+A node that is cut off from its cluster learns of no close from elsewhere, so a wait should leave
+it. But the caller's whole region may be isolated. The near node is then the only one that can
+release the wait, and an attempt at a silent endpoint would use up the wait's time.
+
+So a wait leaves only for a *refuge*: an endpoint that has proved that it has a leader. Until there
+is one, the wait returns to its node, which sends it back after a growing time. Meanwhile *scouts*
+ask all endpoints for a linearizable read. Scouts also find out when the near node has recovered.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from rendezvous_raft.errors import NoLeader, RendezvousError
+
+SCOUT_INTERVAL_S = 2.0
+"""Least time between two rounds of scouts."""
+MEMORY_S = 30.0
+"""How long a node counts as cut off after it has last said so."""
+PATIENCE_S_MIN = 0.1
+PATIENCE_S_MAX = 2.0
+"""How long a wait without a refuge stays on its node doubles from the first value to the second."""
+
+
+def sends_back(error: RendezvousError) -> bool:
+    """Returns whether a node has ended a call only because another node may serve it better."""
+    return isinstance(error, NoLeader) and "cut_off" in error.details
+
+
+def patience_s(attempt_number: int) -> float:
+    """Returns how long a node that is cut off may keep this attempt of a wait."""
+    if attempt_number == 1:
+        return 0.0
+    return min(PATIENCE_S_MAX, PATIENCE_S_MIN * 2.0 ** min(attempt_number - 2, 32))
+
+
+class Detours:
+    """What a client knows about the leaders of some endpoints. Times are monotonic seconds.
+
+    Threads share it without a lock: a lost update costs one attempt, or one round of scouts.
+    """
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._names = names
+        self.cut_off_at: dict[str, float] = {}
+        """When each node without a leader has last said so. Usually empty."""
+        self._refuges: dict[str, float] = {}
+        self._scouted_at = -math.inf
+
+    def lacks_leader(self, name: str, now: float) -> None:
+        """Notes that a node has no leader."""
+        if not self.cut_off_at:  # nobody has checked the refuges since the last fault
+            known = self._refuges.copy().items()
+            self._refuges = {one: at for one, at in known if now - at < 2 * SCOUT_INTERVAL_S}
+        self.cut_off_at[name] = now
+        self.failed(name)
+
+    def has_leader(self, name: str, now: float) -> None:
+        """Notes that a node has done something that needs a leader."""
+        self.cut_off_at.pop(name, None)
+        self._refuges[name] = now
+
+    def failed(self, name: str) -> None:
+        """Notes that an endpoint is no refuge."""
+        self._refuges.pop(name, None)
+
+    def around(self, name: str, now: float) -> str:
+        """Returns the nearest refuge if there is one and this node is cut off, else the node."""
+        if self._last_refusal(name, now) == -math.inf:
+            return name
+        return next((one for one in self._names if one in self._refuges), name)
+
+    def for_stream(self, candidates: Sequence[str], now: float) -> str:
+        """Returns the first endpoint that is not cut off, or the one that was asked longest ago.
+
+        A stream needs no refuge: it misses nothing on a node that is cut off.
+        """
+        return min(candidates, key=lambda name: self._last_refusal(name, now))
+
+    def to_scout(self, now: float) -> Sequence[str]:
+        """Returns the endpoints to which the caller must send scouts now."""
+        if len(self._names) == 1 or now < self._scouted_at + SCOUT_INTERVAL_S:
+            return ()
+        if all(self._last_refusal(name, now) == -math.inf for name in self._names):
+            self.cut_off_at.clear()
+            return ()
+        self._scouted_at = now
+        return self._names
+
+    def _last_refusal(self, name: str, now: float) -> float:
+        at = self.cut_off_at.get(name, -math.inf)
+        return at if now - at < MEMORY_S else -math.inf

@@ -1,0 +1,74 @@
+"""Sends blocked waits back to their callers while this node is cut off from its cluster.
+
+Such a node still answers what it can: a wait whose branches are closed, and a wait that a close
+through this node releases early. But it learns of no other close. Only the caller can find out
+whether it reaches a better node, so each wait says how long it wants to stay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from rendezvous_raft import errors
+from rendezvous_raft.node.conditions import Waiter
+from rendezvous_raft.node.ports import Clock, Replicator
+
+
+def cut_off_error(reason: str) -> errors.NoLeader:
+    """Returns the error for a wait or a subscription that another node may serve better."""
+    return errors.NoLeader(
+        f"this node does not keep up with its cluster ({reason}); use another node",
+        details={"cut_off": "true"},
+    )
+
+
+class ImpatientWaits:
+    """The waits in progress that do not stay on a node that is cut off.
+
+    Args:
+        send_back: ends a wait with an error.
+    """
+
+    def __init__(
+        self,
+        replicator: Replicator,
+        clock: Clock,
+        send_back: Callable[[Waiter, errors.RendezvousError], None],
+    ) -> None:
+        self._replicator = replicator
+        self._clock = clock
+        self._send_back = send_back
+        self._without_timer: dict[Waiter, None] = {}
+        """All of them while the node keeps up, so that a wait then costs no second timer."""
+        self._timers: dict[Waiter, asyncio.TimerHandle] = {}
+
+    def add(self, waiter: Waiter) -> None:
+        """Takes a wait that was not over at once."""
+        if waiter.query.cut_off_patience_s < math.inf:
+            self._without_timer[waiter] = None
+            self.review()
+
+    def remove(self, waiter: Waiter) -> None:
+        """Forgets a wait that has ended."""
+        self._without_timer.pop(waiter, None)
+        if self._timers and (timer := self._timers.pop(waiter, None)) is not None:
+            timer.cancel()
+
+    def review(self) -> None:
+        """Sets the timers if the node is cut off."""
+        if self._replicator.cut_off is None:
+            return
+        call_later, now_s = asyncio.get_running_loop().call_later, self._clock.monotonic_s()
+        for waiter in self._without_timer:
+            left_s = max(0.0, waiter.started_s + waiter.query.cut_off_patience_s - now_s)
+            self._timers[waiter] = call_later(left_s, self._end_patience, waiter)
+        self._without_timer.clear()
+
+    def _end_patience(self, waiter: Waiter) -> None:
+        del self._timers[waiter]
+        if (reason := self._replicator.cut_off) is None:
+            self._without_timer[waiter] = None
+        else:
+            self._send_back(waiter, cut_off_error(reason))

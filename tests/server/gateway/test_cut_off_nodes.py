@@ -1,0 +1,185 @@
+"""Waits and subscriptions leave a node that is cut off, unless no other node can serve them.
+
+Separate clusters of one node stand in for the members of one cluster, and the tests tell an engine
+that it is cut off. The chaos harness cuts real links.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import aclosing
+
+import pytest
+from routing_world import id_in, waits_at
+from support.waiting import until
+
+from rendezvous_raft import AsyncClient, Consistency, Hooks, SubscriptionEventKind, WaitOutcome
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.errors import NoLeader
+from rendezvous_raft.server.api import convert
+
+pytestmark = pytest.mark.slow
+
+
+class Attempts(Hooks):
+    def __init__(self):
+        self.endpoints = []
+
+    def attempt_started(self, fact):
+        self.endpoints.append(fact.endpoint)
+
+
+async def member(world, *, is_closed=False):
+    """Returns a node that knows the branch `b` of the request `r`."""
+    server = await world.node()
+    client = world.sdk(server, timeout=60)
+    await client.register_branch("posts", regions=["eu"], request_id="r", branch_id="b")
+    if is_closed:
+        await client.close_branch("b", "eu")
+    return server
+
+
+def cut(server):
+    async def no_barrier(**_):
+        raise NoLeader("no leader")
+
+    server.node.replicator.cut_off = "no leader"
+    server.node.replicator.read_barrier = no_barrier
+    return server
+
+
+def heal(server):
+    del server.node.replicator.cut_off, server.node.replicator.read_barrier
+
+
+def client_of(world, *endpoints, **options):
+    addresses = [getattr(one, "grpc_address", one) for one in endpoints]
+    client = AsyncClient(addresses, region="eu", **options)
+    world.stack.push_async_callback(client.close)
+    return client
+
+
+def wait(client, request_id="r", **options):
+    options = {"timeout": 300, "consistency": Consistency.LOCAL} | options
+    return asyncio.create_task(client.wait_request(request_id, **options))
+
+
+async def granted(waiting):
+    """The limit is far below the timeout of the wait."""
+    return not (await asyncio.wait_for(waiting, 60)).timed_out
+
+
+async def route(world, way, nodes):
+    if way == "one gateway":
+        return client_of(world, await world.gateway(*nodes))
+    if way == "a gateway each":
+        return client_of(world, *[await world.gateway(node) for node in nodes])
+    return client_of(world, *nodes, pipeline=way != "unary")
+
+
+@pytest.mark.parametrize("way", ["stream", "unary", "one gateway", "a gateway each"])
+async def test_parked_and_new_waits_pass_a_minority_of_two(world, way):
+    near, second = await member(world), cut(await member(world))
+    client = await route(world, way, [near, second, await member(world, is_closed=True)])
+    parked = wait(client)
+    await until(lambda: waits_at(near))
+    await cut(near).node.keep_house()
+    assert await granted(parked)
+    assert await granted(wait(client))
+    assert await granted(wait(client, timeout=0))
+
+
+async def test_a_wait_for_a_revision_leaves_and_later_ones_return_after_the_repair(world):
+    near, far, attempts = cut(await member(world)), await member(world, is_closed=True), Attempts()
+    client = client_of(world, near, far, hooks=attempts)
+    await asyncio.gather(*(world.sdk(far).register_request(f"r{n}") for n in range(3)))
+    near.node.replicator.wait_applied = lambda *_, **__: asyncio.Future()
+    revision = far.node.statistics().revision
+    assert await granted(wait(client, min_revision=revision, consistency=None))
+    heal(near)
+
+    async def is_back():
+        await wait(client, timeout=0.05)
+        return attempts.endpoints[-1] == near.grpc_address
+
+    await until(is_back)
+
+
+async def test_an_isolated_region_keeps_its_answers_although_other_endpoints_are_silent(world):
+    near, attempts = cut(await member(world)), Attempts()
+    silent = world.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    client = client_of(world, near, f"127.0.0.1:{silent.getsockname()[1]}", hooks=attempts)
+    waiting = wait(client)
+    await until(lambda: len(attempts.endpoints) >= 3)
+    await world.sdk(near).close_branch("b", "eu")
+    assert await granted(waiting)
+    assert (await wait(client)).outcome is WaitOutcome.IMMEDIATE
+    assert set(attempts.endpoints) == {near.grpc_address}
+
+
+async def test_a_wait_that_has_stayed_leaves_when_a_majority_returns_elsewhere(world):
+    near, far = cut(await member(world)), cut(await member(world, is_closed=True))
+    client = client_of(world, near, far)
+    waiting, short = wait(client), await wait(client, timeout=1)
+    assert short.timed_out
+    assert short.blocked_for > 0.9, "the result covers all attempts"
+    heal(far)
+    assert await granted(waiting)
+
+
+async def test_a_wait_that_another_shard_forwards_stays_on_the_only_node_of_its_shard(world):
+    home, other = await world.shards("s2")
+    request_id, writer = id_in("s2"), world.sdk(home)
+    branch = await writer.register_branch("posts", regions=["eu"], request_id=request_id)
+    cut(other)
+    waits = [wait(client, request_id) for client in (writer, world.sdk(home))]
+    await until(lambda: waits_at(other) == 2)
+    await writer.close_branch(branch.branch_id, "eu", request_id=request_id)
+    assert [await granted(one) for one in waits] == [True, True]
+
+
+async def test_without_a_patience_only_a_long_item_of_a_stream_is_sent_back(world, monkeypatch):
+    """Released SDKs send such items. A unary caller may not know how to retry."""
+    monkeypatch.setattr(convert, "_RELEASED_PATIENCE_S", 0.1)
+    stub = world.stub(cut(await member(world)))
+
+    def request(ms):
+        return pb.WaitRequestRequest(request_id="r", min_revision=1, timeout={"nanos": ms * 10**6})
+
+    assert (await stub.WaitRequest(request(300))).timed_out
+    items = [pb.ExecuteItem(sequence=ms, wait_request=request(ms)) for ms in (150, 900)]
+    responses = stub.Execute(iter([pb.ExecuteRequest(items=items)]))
+    codes = {one.sequence: one.failure.code async for some in responses for one in some.results}
+    assert codes == {150: "", 900: "no_leader"}
+
+
+@pytest.mark.parametrize("way", ["stream", "one gateway"])
+@pytest.mark.parametrize("group", ["", "monitors"])
+async def test_a_subscriber_gets_each_list_but_is_synced_only_with_a_leader(world, way, group):
+    near, second, far = await member(world), cut(await member(world)), await member(world)
+    client, seen = await route(world, way, [near, second, far]), []
+
+    async def follow():
+        async with aclosing(client.subscribe("posts", group=group)) as events:
+            async for event in events:
+                seen.append(event.branch_id or "synced")
+                if event.kind is SubscriptionEventKind.SYNCED:
+                    if far.node.statistics().subscribers:
+                        return
+                    await cut(near).node.keep_house()
+
+    for _ in (near, second):
+        with pytest.raises(NoLeader, match="does not keep up"):
+            await asyncio.wait_for(follow(), 60)
+    await follow()
+    assert seen == ["b", "synced", "b", "b", "synced"]
+
+
+async def test_thousands_of_waits_that_expire_together_all_time_out(world):
+    server = await world.node()
+    client = world.sdk(server, timeout=100)
+    names = [f"r{number}" for number in range(4_000)]
+    await asyncio.gather(*(client.register_branch("posts", request_id=one) for one in names))
+    results = await asyncio.gather(*(wait(client, one, timeout=0.2) for one in names))
+    assert all(result.timed_out and result.open_branches for result in results)
