@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
+from support.generated_rules import Costs, generated
 from support.redis_markers import marked
 from support.waiting import until
 
@@ -26,9 +27,10 @@ from rendezvous_raft import (
     use_context,
 )
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.instrument import NotSupported, Rule, confirm_writes, suppress
+from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.automatic import GROUP, load_rules
 from rendezvous_raft.instrument.redis import (
     BLOCKING,
@@ -579,3 +581,14 @@ def test_without_a_context_the_current_request_is_left(
     with rendezvous_server.client().request(), use_context(None):
         store.set("post:1", "Hello")
     assert not rendezvous_server.calls
+
+
+@pytest.mark.slow
+def test_generated_rules_count_a_write_to_a_cluster(cluster_port, request, monkeypatch, caplog):
+    patches = RedisInstrumentor([RedisRule(service="posts", **generated())], standalone=True)
+    request.addfinalizer(patches.instrument().uninstrument)
+    costs = Costs(monkeypatch, caplog)
+    with redis.RedisCluster("127.0.0.1", cluster_port) as cluster, use_session(new_request()):
+        assert cluster.set("counted", "Hello")
+        assert cluster.delete("counted") == 1
+    assert (costs.counted["cannot_know"], len(costs.warnings)) == (2, 1)

@@ -110,7 +110,7 @@ class Diagnostics:
         return _fill(text, counts)
 
 
-_COMMENT = r"/\*(?!M?!).*?\*/|(?:--\s|\#)[^\n]*"
+_COMMENT = r"/\*(?!M?!).*?(?:\*/|\Z)|(?:--\s|\#)[^\n]*"
 _START = rf"(?:\s|{_COMMENT})*+"
 _FLAGS = re.IGNORECASE | re.DOTALL
 _MAY_ASK = re.compile(r"_count|found_rows|warnings|errors|diagnostics", _FLAGS).search
@@ -150,7 +150,7 @@ def _text(value: str) -> str:
 
 _GET = re.compile(
     rf"{_START}get\s+(?:current\s+)?diagnostics\s+(?:condition\s+(?P<number>\S+)\s+)?"
-    rf"(?P<items>@[^;]*?){_START};?{_START}",
+    rf"(?P<items>@[^;]*?(?<!\s)){_START};?{_START}",
     _FLAGS,
 )
 _ITEM = re.compile(r"""(@(?:[\w$.]+|`[^`]*`|'[^']*'|"[^"]*"))\s*=\s*(\w+)""")
@@ -215,7 +215,7 @@ _TOKEN = re.compile(
     rf"(?P<ignored>{_COMMENT})"
     r"|(?P<function>row_count|found_rows)\s*\(\s*\)"
     r"|@@(?:session\.|local\.)?(?P<variable>warning_count|error_count)\b"
-    r"""|'(?:[^'\\]|\\.|'')*+'|"(?:[^"\\]|\\.|"")*+"|(?:`[^`]*+`)++|[\w$@.]++|\S""",
+    r"""|'(?:[^'\\]|\\.|'')*+'|"(?:[^"\\]|\\.|"")*+"|(?:`[^`]*+`)++|[\w$@.]++|\\['"]|\S""",
     _FLAGS,
 )
 _EVALUATED = {"(", "select", "with", "set", "do", "call", "insert", "replace", "update", "delete"}

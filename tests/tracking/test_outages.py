@@ -1,0 +1,154 @@
+"""An outage of the cluster is paid for once, and no context can feign one."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from support.generated_rules import Costs, generated
+from support.waiting import until_sync
+
+from rendezvous_raft import Client, DeadlineExceeded, RendezvousContext, errors, use_context
+from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.propagation import calls
+from rendezvous_raft.protocol.ids import IdFactory
+from rendezvous_raft.protocol.shard_map import request_id_in
+from rendezvous_raft.tracking import outages
+from rendezvous_raft.tracking.closes import Closes
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.reads import Reader
+from rendezvous_raft.tracking.sources import Source
+from rendezvous_raft.tracking.writes import Write
+
+STRICT = Rule(service="shop", regions=["us"], timeout=0.01)
+GENERATED = Rule(service="shop", regions=["us"], **generated())
+EMPTY = Source("a stand-in for a replica without markers", lambda *_: ())
+FALSE = "1;r=other;v=999999999;m="
+
+
+def read(reader, text, rule=STRICT):
+    with use_context(RendezvousContext.decode(text)):
+        run_now(reader.wait([rule], EMPTY, is_async=False))
+
+
+@pytest.fixture
+def unreachable():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with Client(f"127.0.0.1:{closed.getsockname()[1]}") as client:
+            yield client
+
+
+@pytest.mark.slow
+def test_a_false_revision_does_not_hide_the_cluster_from_other_reads(rendezvous_server):
+    client = rendezvous_server.client("us")
+    client.register_branch("shop", regions=["us"], request_id="honest")
+    read(reader := Reader(client, None), FALSE)
+    with pytest.raises(DeadlineExceeded, match="lacks the write"):
+        read(reader, "1;r=honest;m=")
+
+
+@pytest.mark.slow
+def test_a_false_revision_does_not_end_the_holds_of_others(rendezvous_server):
+    closes = Closes(rendezvous_server.client("us"))
+    with pytest.raises(DeadlineExceeded):
+        run_now(closes.wait(Session(RendezvousContext.decode(FALSE)), (), bool, 0))
+    run_now(closes.wait(Session(RendezvousContext("honest")), (), bool, 0))
+
+
+@pytest.mark.slow
+def test_only_the_first_read_of_an_outage_asks(unreachable, monkeypatch, caplog):
+    monkeypatch.setattr(outages, "OUTAGE_S", 600)
+    reader, costs = Reader(unreachable, None), Costs(monkeypatch, caplog)
+    read(reader, "1;r=first;v=7;m=", GENERATED)
+    monkeypatch.setattr(Client, "describe_request", lambda *_, **__: pytest.fail("it asks again"))
+    read(reader, "1;r=complete;m=", GENERATED)
+    read(reader, "1;r=incomplete;m=;u=?", GENERATED)
+    assert costs.counted == {"unavailable": 3}
+
+
+@pytest.mark.slow
+def test_no_task_or_message_waits_for_registrations_in_an_outage(unreachable, monkeypatch):
+    monkeypatch.setattr(jobs, "_outage", outages.Outage())
+    monkeypatch.setattr(calls, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it waits")))
+    with use_context(RendezvousContext("task")) as session:
+        for number in range(17):
+            Write(unreachable, session, f"db-{number}", "").add([GENERATED])
+        until_sync(lambda: session.is_cluster_down, timeout_s=None)
+        jobs.confirm_own_writes()
+        assert len(calls.context_with_room().lineage.markers) == 17
+        assert session.is_registering
+
+
+@pytest.mark.slow
+def test_a_worker_that_forks_for_each_job_waits_once():
+    program = """if True:
+        import os
+        from rendezvous_raft import RendezvousContext, use_context
+        from rendezvous_raft.instrument.tasks import jobs
+        jobs.wait_until = lambda *_: print("waits", flush=True)  # and nothing is confirmed
+        for _ in range(3):
+            if os.fork() == 0:
+                with use_context(RendezvousContext("job")) as session:
+                    session.name_marker("shop-1", "", is_registered=True)
+                    jobs.confirm_own_writes()
+                os._exit(0)
+            assert os.wait()[1] == 0
+        """
+    assert subprocess.check_output([sys.executable, "-c", program]) == b"waits\n"
+
+
+@pytest.mark.parametrize(
+    "error", [errors.UnknownName, errors.WrongCluster, errors.PermissionDenied]
+)
+def test_a_refusal_fails_no_task_with_generated_rules(
+    error, rendezvous_server, monkeypatch, caplog
+):
+    reader, costs = Reader(rendezvous_server.client("us"), None), Costs(monkeypatch, caplog)
+    rendezvous_server.fail_next(error("refused"))
+    read(reader, "1;r=task;m=;u=?", GENERATED)
+    assert costs.counted == {"unavailable": 1}
+    rendezvous_server.fail_next(error("refused"))
+    with pytest.raises(error):
+        read(reader, "1;r=task;m=;u=?", Rule(service="shop", on_timeout="proceed"))
+
+
+def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
+    now = SimpleNamespace(s=1.0, monotonic=lambda: now.s)
+    monkeypatch.setattr(outages, "clock", now)
+    home, far = (
+        Session.private(one) for one in ("r", request_id_in("b", IdFactory().request_id()))
+    )
+    outage, timeouts = outages.Outage(), []
+    for _ in range(8):
+        assert not outage.is_known(far)
+        timeouts.append(outage.patience_s(far))
+        outage.begin(far)
+        assert (outage.is_known(far), outage.is_known(home)) == (True, False)
+        now.s += outages.OUTAGE_S
+    assert timeouts == [1, 0.2, 0.2, 0.2, 0.2, 0.2, 1, 0.2]
+    outage.end(far)
+    assert outage.patience_s(far) == 1
+
+
+def test_the_time_of_a_move_is_charged_to_the_request(monkeypatch):
+    now, budgets = SimpleNamespace(s=1.0), []
+    monkeypatch.setattr(
+        "rendezvous_raft.tracking.reads.clock", SimpleNamespace(monotonic=lambda: now.s)
+    )
+
+    async def move(rule, late, left_s):  # a stand-in for a silent primary
+        budgets.append(left_s)
+        now.s += 3
+        return False
+
+    source = Source(EMPTY.server, EMPTY.look, move=move)
+    with use_context(RendezvousContext.decode("1;r=r;m=;u=+")):
+        for _ in range(3):
+            run_now(Reader(None, None).wait([GENERATED], source, is_async=False))
+    assert budgets == [5, 2, -1]
