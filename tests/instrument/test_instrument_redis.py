@@ -174,7 +174,7 @@ def test_a_write_fails_without_its_registration_only_if_it_waits_for_it(
     with rendezvous_server.client().request():
         rendezvous_server.fail_next(Unavailable("no node answers"), "register_branch")
         assert store.set("post:1", "x")
-        assert not rendezvous_server.open_branches()
+        assert len(rendezvous_server.open_branches()) == 1  # by the second attempt
         rendezvous_server.fail_next(Unavailable("no node answers"), "register_branch")
         with confirm_writes(), pytest.raises(Unavailable) as caught:
             store.set("post:1", "x")
