@@ -9,7 +9,6 @@ The marker of a transaction follows its commit. Within it, a refused marker woul
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -20,7 +19,7 @@ from inspect import iscoroutinefunction, signature
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from pymongo import AsyncMongoClient, MongoClient
+from pymongo import AsyncMongoClient, MongoClient, timeout
 from pymongo.errors import (
     ConnectionFailure,
     NotPrimaryError,
@@ -40,11 +39,15 @@ from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, So
 from rendezvous_raft.instrument.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.budgets import RENEWAL_S
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Witness
 from rendezvous_raft.tracking.writes import look_back
 
+ATTEMPT_S_MIN = 1.0
+"""The time for a move when the request has less left. A request runs out of it only once."""
 DATABASES_MAX = 1_000
 """Databases whose notes a process remembers."""
 _INTERNAL = frozenset({"", "$external", "admin", "config", "local"})
@@ -103,6 +106,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         self._notes: dict[str, Notes] = {}
         """By the identity of a primary and its database."""
         self._witnesses: WeakKeyDictionary[Session, dict[str, Witness]] = WeakKeyDictionary()
+        self._given_up_until_s: WeakKeyDictionary[Session, float] = WeakKeyDictionary()
+        """For each request that has met a silent primary, when its reads may move again."""
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`."""
@@ -211,7 +216,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if session is not None and (session.in_transaction or session.options.snapshot):
             snapshot = self._snapshot(session)
             if not snapshot.is_taken and place is None:
-                snapshot.taken_s = time.monotonic()  # a write never waits; later reads are checked
+                snapshot.taken_s = clock.monotonic()  # a write never waits; later reads are checked
             elif not snapshot.is_taken and place is not None:
                 place = place[0], None  # the first call fixes what all later ones see
         if place is None:
@@ -225,22 +230,36 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             rules = [replace(rule, trust_connection=False) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
-        async def move(rule: Rule, late: Mapping[str, str], _left_s: float) -> bool:
+        async def move(_rule: Rule, _late: Mapping[str, str], left_s: float) -> bool:
+            # The members of a replica set name their primary, and all get the same user.
             has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False
-            primary = replace(markers, member=await _primary(client))
-            source = self._source(primary, is_majority=is_majority)
-            return await self.reader.has_markers(rule, source, late)
+            return await self._has_live_primary(client, left_s)
 
         source = self._source(markers, is_majority=is_majority, snapshot=snapshot, move=move)
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
+
+    async def _has_live_primary(self, client: Any, left_s: float) -> bool:
+        """Asks the primary for an answer. pymongo takes long to notice a silent member."""
+        session = current_session()
+        if session is None or clock.monotonic() < self._given_up_until_s.get(session, 0.0):
+            return False
+        try:
+            with suppress(), timeout(max(left_s, ATTEMPT_S_MIN)):
+                await resolved(client.admin.command("ping"))
+        except PyMongoError:
+            self._given_up_until_s[session] = clock.monotonic() + RENEWAL_S
+            return False
+        return True
 
     def _source(self, markers: Markers, *, is_majority: bool, **more: Any) -> Source:
         address = _address(markers.member)
         # Such a view can lack what this process has written.
         is_behind = is_majority and address in self._ahead_of_majority
         witness = self._witness(markers, is_behind=is_behind)
+        witness.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
+        witness.is_primary &= not is_majority  # that view lags, and waiting helps
         more |= {"witness": witness, "explain": markers.explain}
         return Source(address, markers.look, markers.origin_text, **more)
 

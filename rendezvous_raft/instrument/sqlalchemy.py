@@ -7,7 +7,7 @@ application does without SQLAlchemy.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator, Iterable
+from collections.abc import AsyncGenerator, Generator, Hashable, Iterable
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from typing import Any
@@ -31,6 +31,7 @@ from rendezvous_raft.instrument.sql.link import (
     Status,
     as_rows,
 )
+from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor
 from rendezvous_raft.instrument.sql.statements import Statement, Step
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress as uninstrumented
@@ -64,7 +65,7 @@ class SqlAlchemyInstrumentor(SqlInstrumentor):
     def _execute(
         self, original: Hook, connection: Connection, dialect: Any, context: Any, *more: Any
     ) -> Any:
-        if not _is_supported(connection):
+        if not _is_supported(connection) or isinstance(context.cursor, MovedCursor):
             return original(connection, dialect, context, *more)
         link, is_lazy = _SqlAlchemyLink(connection), bool(context._is_server_side)
         text = context.statement
@@ -229,10 +230,21 @@ class _SqlAlchemyLink(Link):
         if self.native is not None:
             self.native.note_write()
 
-    def reopener(self) -> Reopen:
+    def reopener(self, address: Address | None = None) -> Reopen:
+        if address is not None:
+            if self.native is None:
+                raise RuntimeError(f"reads of {self.connection.dialect.driver} do not move")
+            return self.native.reopener(address)
         if self.native is not None and self.connection.dialect.driver != "mysqldb":
             return self.native.reopener()  # the pool may be exhausted
         return partial(_reopen, self.connection.engine)
+
+    def options(self) -> Hashable:
+        return self.native and self.native.options()
+
+    async def equip(self, twin: Link) -> None:
+        if self.native is not None:
+            await self.native.equip(twin)
 
     async def _with_dbapi(self, function: Hook, *arguments: Any) -> Any:
         with uninstrumented():

@@ -39,8 +39,10 @@ from rendezvous_raft.tracking.writes import Write, look_back
 
 READ_ONLY = {"25006", 1290, 1792, 1836}
 """The errors of a server or a transaction that accepts no writes."""
+VARIABLES_MAX = 100
+"""Custom variables of one connection that a moved read copies."""
+_TOO_MANY = frozenset({statements.HIDDEN})
 _SECOND_PHASE = {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
-_WITHOUT_SETTINGS = {Step.CHANGE, Step.BEGIN, Step.COMMIT, Step.ROLLBACK}
 
 
 class Call:
@@ -293,16 +295,14 @@ class Call:
         tracked, step = self.tracked, statement.only_step
         if Step.DEFINITION in statement.steps:
             self._aside.catalog.forget_names()
-        if step is not Step.QUERY or "set_config" in statement.words:
-            tracked.peer.has_variables |= statement.sets_variable
-            if step not in _WITHOUT_SETTINGS:
-                tracked.peer.settings = None
+        may_set = step is not Step.QUERY or statement.keeps_state or "set_config" in statement.words
+        if statement.variables and may_set:
+            variables = tracked.peer.variables | statement.variables
+            tracked.peer.variables = variables if len(variables) <= VARIABLES_MAX else _TOO_MANY
         if "use" in statement.words and statement.subject:
             tracked.address = tracked.address._replace(database=statement.subject)
             tracked.rules = None
-            tracked.peer = Peer(
-                has_variables=tracked.peer.has_variables, reopen=tracked.peer.reopen
-            )
+            tracked.peer = Peer(variables=tracked.peer.variables, reopen=tracked.peer.reopen)
 
     async def _note_first_phase(self, statement: Statement, *, is_partial: bool) -> None:
         """Hands the writes to a `Prepared`. No marker may follow them before the second phase."""

@@ -65,8 +65,6 @@ class Dialect:
     identify: str
     """Returns `backend`, and the `Witness.identity` of a primary. It reads no catalog and calls no
     volatile function, so that a proxy sends it where it sends the application's reads."""
-    settings: str
-    """Returns what makes the same query return other results on another connection."""
     is_complete: str
     """A condition under which a marker proves that the server has everything before it."""
     oldest_transaction: str
@@ -152,10 +150,6 @@ POSTGRES = Dialect(
     identify="SELECT pg_backend_pid()::text, CASE current_setting('transaction_read_only')"
     " WHEN 'on' THEN ''"
     " ELSE extract(epoch FROM pg_postmaster_start_time()) || '/' || current_database() END",
-    # Under row security, the result depends on the user.
-    settings="SELECT current_database()::text, current_schemas(true)::text,"
-    " current_setting('TimeZone'), CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_policy)"
-    " THEN current_user::text ELSE '' END",
     oldest_transaction="""
 SELECT coalesce(extract(epoch FROM min(began))::text, '') FROM (
   SELECT xact_start FROM pg_catalog.pg_stat_activity
@@ -221,7 +215,6 @@ FROM (SELECT 1) one LEFT JOIN (
     # The upper bits of UUID_SHORT() are the time at which the server started.
     identify=f"SELECT CONCAT(CONNECTION_ID()), IF({_MYSQL_READ_ONLY} = '1', '',"
     " CONCAT_WS(':', @@hostname, @@port, @@server_id, UUID_SHORT() >> 24, DATABASE()))",
-    settings="SELECT CONCAT_WS(' ', DATABASE(), @@time_zone, @@sql_mode, @@collation_connection)",
     oldest_transaction="SELECT COALESCE(CONCAT(UNIX_TIMESTAMP(MIN(trx_started))), '')"
     " FROM information_schema.innodb_trx WHERE trx_rows_modified > 0",
     from_unix_time="FROM_UNIXTIME",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
@@ -22,13 +22,16 @@ from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.catalog import Catalog, SqlRule
 from rendezvous_raft.instrument.sql.dialects import Dialect
 from rendezvous_raft.instrument.sql.link import Address, Link
+from rendezvous_raft.instrument.sql.primary import Route
 from rendezvous_raft.instrument.sql.tracked import Tracked
+from rendezvous_raft.instrument.sql.twins import twins
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 from rendezvous_raft.system import clock
 
 ADAPTERS = {
     "alembic": "rendezvous_raft.instrument.sql.adapters.alembic",
     "asyncpg": "rendezvous_raft.instrument.sql.adapters.asyncpg",
+    "asyncpg.connection": "rendezvous_raft.instrument.sql.adapters.asyncpg_codecs",
     "django.db.backends.utils": "rendezvous_raft.instrument.sql.adapters.django",
     "MySQLdb": "rendezvous_raft.instrument.sql.adapters.mysqldb",
     "psycopg": "rendezvous_raft.instrument.sql.adapters.psycopg",
@@ -37,8 +40,8 @@ ADAPTERS = {
     "sqlalchemy": "rendezvous_raft.instrument.sql.adapters.sqlalchemy",
     "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm",
 }
-MAPPERS = ("django.db.backends.utils", "sqlalchemy")
-"""The libraries that can send a read to the primary. Only `when_late` needs their hooks."""
+MAPPERS = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")
+"""The modules whose hooks send a read to the primary. Only `when_late` needs them."""
 CATALOGS_MAX = 1_000
 """Databases whose answers a process remembers."""
 
@@ -60,8 +63,8 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._additions: list[Callable[[], None]] = []
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
-        self.unfit_until_s: dict[Hashable, float] = {}
-        """See `primary.UNFIT_S`."""
+        self.routes: dict[tuple[Address, Address], Route] = {}
+        """For moved reads, by their replica and the other server."""
 
     @property
     def writers(self) -> dict[str, tuple[Address, str]]:
@@ -92,6 +95,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         """See `Patcher.uninstrument`."""
         while self._additions:
             forget(self._additions.pop())
+        twins.close_idle()
         super().uninstrument()
         self._connections.clear()
 

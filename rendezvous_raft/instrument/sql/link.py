@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -14,6 +14,8 @@ from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, Dialect
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.tracking.sources import Witness
 
+CONNECT_S_MAX = 5
+"""When the driver gives up connecting a twin. Its read may have given up earlier."""
 NO_TRANSACTION = {"25P01", 1305}
 """The errors of PostgreSQL and MySQL for a savepoint outside of a transaction."""
 
@@ -61,10 +63,8 @@ class Peer:
     witness: Witness = field(default_factory=lambda: Witness(is_direct=False, lasts=True))
     found_in: object = None
     """Behind a pooler: the `State.snapshot` of the transaction in which the witness has looked."""
-    settings: Rows | None = None
-    """The answer to `Dialect.settings`."""
-    has_variables: bool = False
-    """See `Statement.sets_variable`."""
+    variables: frozenset[str] = frozenset()
+    """The `Statement.variables` that the application has set."""
     reopen: Reopen | None = None
     """For a marker that has to follow the end of the connection."""
 
@@ -102,8 +102,25 @@ class Link(ABC):
         """
 
     @abstractmethod
-    def reopener(self) -> Reopen:
-        """Returns what opens another connection like this one, also after this one is closed."""
+    def reopener(self, address: Address | None = None) -> Reopen:
+        """Returns what opens another connection like this one, also after this one is closed.
+
+        With an address, that connection is a twin for `primary.py`.
+        """
+
+    def options(self) -> Hashable:
+        """Returns what two connections to one `Address` must have in common to share a twin."""
+        return type(self), self.is_async
+
+    async def equip(self, twin: Link) -> None:  # noqa: B027 - not every driver has such state
+        """Makes a twin convert parameters and rows as this connection does."""
+
+    async def adopt_diagnostics(self, twin: Link) -> None:  # noqa: B027 - the same
+        """Takes the warnings of a twin's last query, as if this connection had run it."""
+
+    def fileno(self) -> int:
+        """Returns the descriptor of the socket."""
+        return int(self.connection.fileno())
 
     def peer(self) -> Peer:
         """Returns the `Peer` of a connection that is new to the hooks."""
@@ -146,6 +163,15 @@ class Link(ABC):
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             return error_code(error) not in NO_TRANSACTION
         return True
+
+
+def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[str, Any]:
+    """Returns the parameters of a connection of libpq, for another address if there is one."""
+    if address is None:
+        return dict(parameters)
+    place = {"host": address.host, "port": address.port, "dbname": address.database}
+    choice = {"hostaddr": "", "target_session_attrs": "any", "connect_timeout": CONNECT_S_MAX}
+    return {**parameters, **place, **choice}
 
 
 def as_text(value: object, encoding: str = "utf-8") -> str:

@@ -126,15 +126,6 @@ class Lookout:
                 self._note_backend(rows[0][0])
         return peer.witness
 
-    async def settings(self) -> object:
-        """Returns what the results of the connection depend on. None: it has state that we miss."""
-        peer = self._tracked.peer
-        if peer.has_variables:
-            return None
-        settings = peer.settings or await self._aside.ask(self._link.dialect.settings)
-        peer.settings = None if self._tracked.state.is_open else settings  # as after SET LOCAL
-        return settings
-
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
         await self._identify_writer(list(missing))
         absent = await notes.explain(self._aside, rule, missing)

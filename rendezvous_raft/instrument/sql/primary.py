@@ -1,137 +1,363 @@
-"""Chooses the primary for a read whose replica is late, among the application's own connections.
+"""Runs a query on the primary while its replica is late. The read differs only in its server.
 
-The rules do not say which connection that is. A connection qualifies by evidence: its server takes
-writes, shows a marker that the replica lacks, and has the same settings, so that the same text
-means the same data. `adapters/django.py` and `adapters/sqlalchemy.py` offer the connections.
+The application's other databases supply nothing but addresses. None of their connections is used,
+so a moved read can neither gain their rights nor touch their transactions.
+
+1. `twins.py` has a connection to such an address, with all else from the replica's connection.
+2. `settings.py` gives it the role and the settings of that connection, and makes it read-only.
+3. `following.py` proves that the replica follows this server.
+4. The read looks for its markers there, and `moved_cursor.py` fetches its result.
+
+If a step fails or the time runs out, the read returns to its replica, and waits there. The
+application sees an error of the primary only if the query itself is its cause.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Hashable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from dataclasses import dataclass
+import logging
+import os
+import re
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import cycle
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.aside import Aside
-from rendezvous_raft.instrument.sql.link import Link, Status
+from rendezvous_raft.instrument.sql.following import MysqlReplica, PostgresReplica, Proof
+from rendezvous_raft.instrument.sql.link import Address, Link, Status
 from rendezvous_raft.instrument.sql.lookout import Lookout
+from rendezvous_raft.instrument.sql.moved_cursor import Result
+from rendezvous_raft.instrument.sql.settings import Different, MysqlSettings, PostgresSettings
 from rendezvous_raft.instrument.sql.statements import Step
+from rendezvous_raft.instrument.sql.twins import Twin, twins
+from rendezvous_raft.shims.sql_drivers import error_code
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
+from rendezvous_raft.tracking.budgets import RENEWAL_S
+from rendezvous_raft.tracking.flavors import resolved
 
 if TYPE_CHECKING:
     from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 
 UNFIT_S = 5.0
-"""How long a process does not try a database again that is a replica, or cannot be reached."""
-_OF_THE_SESSION = frozenset({"into", "sql_calc_found_rows", "get_lock", "set_config", "for"})
-"""Words with which a query leaves something in its connection, such as a lock or a variable."""
+"""How long a process does not try a server again that has not qualified, or has not answered."""
+ATTEMPT_S_MIN = 1.0
+"""The time for a move when the request has less left. A request runs out of it only once."""
+ROUTES_MAX = 1_000
+NO_PROOF = (
+    "nothing shows that the replica still receives its log. A replication slot lets reads move"
+    " while the replica is disconnected"
+)
+
+_is_bound_name = re.compile(
+    r"pg_(try_)?advisory_.*|(get|release|is_free|is_used)_lock|pg_(notify|export_snapshot|last_.*)"
+    r"|pg_(cancel|terminate)_backend|pg_wal_.*|pg_is_wal_.*|txid_.*|pg_current_.*|setseed|currval"
+    r"|lastval|last_insert_id|found_rows|pg_stat_.*|pg_locks|pg_cursors|pg_prepared_statements"
+    r"|processlist|performance_schema|set_config"
+).fullmatch
+"""Functions and views that are about one connection or one server."""
+_QUERY_ERRORS = re.compile(r"(?!08|0A|25P|26|28|40|5[358]|57P|XX)").match
+"""The errors of PostgreSQL, without those of the connection, the server and other sessions."""
+_MYSQL_SERVER_ERRORS = {0, 1021, 1037, 1038, 1041, 1053, 1114, 1146, 1205, 1213, 1226, 1317, 1927}
+"""Errors that the replica may not have. It can have tables of its own."""
+
+_log = logging.getLogger(__name__)
+
+Send = Callable[[Link], Result | Awaitable[Result]]
+"""Runs the application's query on a twin."""
 
 
-@dataclass(frozen=True, slots=True)
-class Candidate:
-    """A database of the application."""
+@dataclass(slots=True)
+class Route:
+    """What a process knows about the way from one replica to one other server."""
 
-    key: Hashable
-    open: Callable[[], AbstractAsyncContextManager[tuple[Link, Any]]]
-    """Yields a connection, and what the adapter needs to send the read there."""
+    proof: Proof = field(default_factory=Proof)
+    unfit_until_s: float = 0.0
+    cause: str = ""
+    """Why the last read has not moved."""
+    given_up_until_s: WeakKeyDictionary[Session, float] = field(default_factory=WeakKeyDictionary)
+    """For each request that has run out of time on it, when that request gets a new budget."""
+
+    def is_open(self, now_s: float) -> bool:
+        """Returns whether the current request may try it."""
+        session = current_session()
+        given_up_until_s = self.given_up_until_s.get(session, 0.0) if session else 0.0
+        return now_s >= max(self.unfit_until_s, given_up_until_s)
 
 
 def may_move(owner: SqlInstrumentor, connection: object = None) -> bool:
-    """Returns whether a read on a connection may have to wait. It is quicker than `choose`."""
+    """Returns whether a read on a connection may have to wait. It is quicker than a `Move`."""
     session = current_session()
     if session is None or owner.reader.is_idle(session) or is_suppressed():
         return False
     return (tracked := owner.known(connection)) is None or not tracked.is_settled(owner)
 
 
-async def choose(
-    owner: SqlInstrumentor,
-    link: Link,
-    text: str,
-    candidates: Callable[[], Iterable[Candidate]],
-    stack: AsyncExitStack,
-) -> Any:
-    """Waits for a read as its rules say, and returns where to send it. None: to its own server.
+def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Address]:
+    """Yields the addresses in the arguments of a driver's `connect`. PostgreSQL allows several."""
+
+    def first(*names: str) -> list[str]:
+        known = options if is_mysql else {**os.environ, **options}
+        value = next(filter(None, map(known.get, names)), "")
+        return list(map(str, value)) if isinstance(value, list | tuple) else str(value).split(",")
+
+    database = ",".join(first("dbname", "database", "db", "PGDATABASE"))
+    hosts = first("unix_socket", "host", "hostaddr", "PGHOST")
+    for host, port in zip(hosts, cycle(first("port", "PGPORT"))):
+        yield Address(
+            host, int(port) if port.isdigit() else 3306 if is_mysql else 5432, database, ""
+        )
+
+
+class Move:
+    """One query of the application, which may move.
 
     Args:
         owner: The instrumentor.
         link: The connection that the application has chosen.
         text: The statement.
-        candidates: Returns the other databases, the most likely one first.
-        stack: Gets the connection that is chosen, to keep it open for the read.
+        addresses: Returns those of the application's databases, the most likely one first.
     """
-    statement = statements.describe(text, is_mysql=link.dialect.is_mysql)
-    if statement.only_step is not Step.QUERY or not statement.reads or _is_bound(link, text):
-        return None
-    lookout, tracked = Lookout.on(owner, link), owner.tracked(link)
-    aside = Aside(link, tracked.state, owner.catalog(link.dialect, tracked.address))
-    rules = owner.select(tracked.address.server)
-    is_within = tracked.state.is_open or not link.has_autocommit()
-    if not rules or tracked.writes or not aside.is_free() or (is_within and await aside.is_fixed()):
-        return None
-    reach = await aside.catalog.reach(statement, rules, aside.ask)
-    chosen = []
 
-    async def move(rule: Rule, late: Mapping[str, str], _left_s: float) -> bool:
-        if reach.written or (settings := await lookout.settings()) is None:
-            return False
-        for candidate in candidates():
-            if time.monotonic() >= owner.unfit_until_s.get(candidate.key, 0.0):
-                async with AsyncExitStack() as trial:
-                    target = await _try(owner, candidate, trial, settings, (rule, late))
-                    if target is not None:
-                        chosen.append(target)
-                        stack.push_async_exit(trial.pop_all())
-                        return True
+    def __init__(
+        self,
+        owner: SqlInstrumentor,
+        link: Link,
+        text: str,
+        addresses: Callable[[], Iterable[Address]],
+    ) -> None:
+        self._owner, self._link, self._addresses = owner, link, addresses
+        self._statement = statements.describe(text, is_mysql=link.dialect.is_mysql)
+        self._tracked = owner.tracked(link)
+        self._aside = _aside(owner, link)
+        self._settings: PostgresSettings | MysqlSettings | None = None
+        self._chosen: tuple[Twin, Route] | None = None
+        self._is_hopeless = False
+        self._deadline_s = 0.0
+
+    async def is_due(self) -> bool:
+        """Waits as long as the rules say, and returns whether the read should move."""
+
+        async def interrupt(*_: object) -> bool:
+            raise _Due
+
+        try:
+            await self._wait(interrupt)
+        except _Due:
+            return True
         return False
 
-    source = lookout.source(None, move=move)
-    await owner.reader.wait(reach.read, source, is_async=link.is_async, decides=False)
-    return chosen[0] if chosen else None
+    async def run(self, send: Send) -> Result | None:
+        """Waits as the rules say, and may read the primary. None: read the replica.
+
+        Raises:
+            RendezvousError: Do not read.
+            Exception: The error of the query.
+        """
+        rules = await self._wait(self._choose)
+        if self._chosen is None:
+            return None
+        (twin, route), began_s = self._chosen, clock.monotonic()
+        is_sent = False
+        try:
+            with twin.within(max(self._deadline_s - began_s, 0.0) + ATTEMPT_S_MIN):
+                await Lookout.on(self._owner, twin.link).wait(rules, None, is_lazy=False)
+            with twin.within(max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)), suppress():
+                is_sent = True
+                result = await self._read(twin.link, send)
+        except Exception as error:
+            is_alive = not twin.has_expired and twin.link.status() is not Status.LOST
+            if is_alive and (
+                _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
+            ):
+                await self._release(twin, route)
+                raise
+            self._give_up(twin, route, error)
+            self._owner.reader.charge(began_s)
+            _warn_once(self._tracked.address.server, route.cause)
+            return None
+        except BaseException:
+            twins.discard(twin)
+            raise
+        await self._release(twin, route)
+        return result
+
+    async def _read(self, twin: Link, send: Send) -> Result:
+        """Step 4. A query that changes a setting belongs on the application's connection."""
+        settings = self._settings if self._statement.calls else None
+        before = settings and await settings.fingerprint(twin)
+        try:
+            result = await resolved(send(twin))
+        finally:
+            if twin.status() is Status.READY:
+                await self._link.adopt_diagnostics(twin)
+        if settings and before != await settings.fingerprint(twin):
+            raise Different("a function of the query changes a setting")
+        return result
+
+    async def _wait(self, move: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
+        """Looks and waits on the replica until `move` succeeds. Returns the rules of the read."""
+        link, tracked, aside = self._link, self._tracked, self._aside
+        if self._statement.only_step is not Step.QUERY or tracked.writes or not aside.is_free():
+            return ()
+        rules = self._owner.select(tracked.address.server)
+        is_within = tracked.state.is_open or not link.has_autocommit()
+        if rules and not (is_within and await aside.is_fixed()):
+            reach = await aside.catalog.reach(self._statement, rules, aside.ask)
+            if (rules := list(reach.read)) and not reach.written:
+                source = Lookout(self._owner, link, aside).source(None, move=move)
+                await self._owner.reader.wait(rules, source, is_async=link.is_async, decides=False)
+        if aside.fatal is not None and self._chosen is None and not link.is_async:
+            raise aside.fatal  # the query would only report a closed connection
+        return rules
+
+    async def _choose(self, rule: Rule, _: object, left_s: float) -> bool:
+        """See `Source.move`."""
+        if self._is_hopeless or self._is_bound() or not (routes := self._routes(rule)):
+            return False
+        now_s, server = clock.monotonic(), self._tracked.address.server
+        self._deadline_s = now_s + max(left_s, ATTEMPT_S_MIN)
+        open_routes = {address: route for address, route in routes.items() if route.is_open(now_s)}
+        if open_routes:
+            if (replica := await self._examine(rule)) is None:
+                self._is_hopeless = True
+                return False
+            for address, route in open_routes.items():
+                if clock.monotonic() < self._deadline_s and await self._try(
+                    replica, address, route
+                ):
+                    return True
+        if left_s <= 0 or not open_routes:
+            _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
+        return False
+
+    def _is_bound(self) -> bool:
+        """Returns whether the query reads or changes the state of its connection or server."""
+        words = self._statement.words
+        return self._statement.keeps_state or any(map(_is_bound_name, words))
+
+    def _routes(self, rule: Rule) -> dict[Address, Route]:
+        own, known = self._tracked.address, self._owner.routes
+        if len(known) > ROUTES_MAX:
+            known.clear()
+        addresses = [
+            # In MySQL, the database is a setting. In PostgreSQL, it can be the alias of a pooler.
+            Address(host, port, own.database if self._link.dialect.is_mysql else database, "")
+            for host, port, database, _ in (
+                *self._addresses(),
+                *(address for address, _ in self._owner.writers.values()),
+            )
+        ]
+        return {
+            one: known.get((own, one)) or known.setdefault((own, one), Route())
+            for one in sorted(addresses, key=lambda one: one.database != own.database)
+            if one.server != own.server and rule.serves(one.server)
+        }
+
+    async def _examine(self, rule: Rule) -> PostgresReplica | MysqlReplica | None:
+        """Asks the application's connection what a move needs. None: the read cannot move."""
+        aside, is_mysql = self._aside, self._link.dialect.is_mysql
+        table = aside.dialect.table((await aside.facts()).schema(rule))
+        replica: PostgresReplica | MysqlReplica | None = await (
+            MysqlReplica.on(aside.ask, table) if is_mysql else PostgresReplica.on(aside.ask)
+        )
+        if replica is not None and self._settings is None:
+            variables = self._tracked.peer.variables | self._statement.variables
+            try:
+                kind = MysqlSettings if is_mysql else PostgresSettings
+                self._settings = await kind.of(aside, variables)
+            except Different as error:
+                _warn_once(self._tracked.address.server, str(error))
+                return None
+        return replica
+
+    async def _try(
+        self, replica: PostgresReplica | MysqlReplica, address: Address, route: Route
+    ) -> bool:
+        """Steps 1 to 3. Returns whether it has chosen a twin."""
+        link, settings = self._link, self._settings
+        assert settings is not None  # noqa: S101 - see `_examine`
+        kind: Hashable = self._tracked.address, link.options(), settings.kind
+        if (twin := twins.take(address, kind, is_async=link.is_async)) is None:
+            route.cause = f"{address.server}: all our connections to it are busy"
+            return False
+        try:
+            with suppress():
+                if twin.is_new:
+                    await twin.open(link.reopener(address), self._deadline_s - clock.monotonic())
+                with twin.within(self._deadline_s - clock.monotonic()):
+                    await link.equip(twin.link)
+                    await settings.begin(twin.link, is_new=twin.is_new)
+                    aside = _aside(self._owner, twin.link)
+                    self._owner.tracked(twin.link).state.isolation = "read committed"
+                    follows = await replica.follows(aside.ask, route.proof)
+        except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+            was_lost = not (twin.is_new or twin.has_expired) and twin.link.status() is Status.LOST
+            self._give_up(twin, route, error)
+            if was_lost:  # while it was idle, which says nothing about the server
+                return await self._try(replica, address, route)
+            route.unfit_until_s = clock.monotonic() + UNFIT_S
+            return False
+        except BaseException:
+            twins.discard(twin)
+            raise
+        if follows:
+            self._chosen = twin, route
+            self._owner.tracked(twin.link).peer.witness.is_primary = True
+        else:
+            route.cause = f"{address.server}: {NO_PROOF}"
+            await self._release(twin, route)
+        return follows
+
+    async def _release(self, twin: Twin, route: Route) -> None:
+        assert self._settings is not None  # noqa: S101 - see `_examine`
+        try:
+            with twin.within(ATTEMPT_S_MIN):
+                await self._settings.end(twin.link)
+            _aside(self._owner, twin.link)  # notes the end of the transaction
+        except BaseException as error:
+            self._give_up(twin, route, error)
+            if not isinstance(error, Exception):
+                raise
+        else:
+            twins.give_back(twin)
+
+    def _give_up(self, twin: Twin, route: Route, error: BaseException) -> None:
+        twins.discard(twin)
+        cause = str(error).partition("\n")[0]
+        if twin.has_expired or isinstance(error, TimeoutError):
+            cause = "it has not answered within the time that the request had left"
+            if session := current_session():
+                route.given_up_until_s[session] = clock.monotonic() + RENEWAL_S
+        route.cause = f"{twin.address.server}: {cause}"
 
 
-def _is_bound(link: Link, text: str) -> bool:
-    """Returns whether a query reads or changes the state of its connection."""
-    is_mysql = link.dialect.is_mysql
-    statement = statements.describe(text, is_mysql=is_mysql)
-    return (
-        not _OF_THE_SESSION.isdisjoint(statement.words - {"for"})
-        or ("for" in statement.words and not statement.words.isdisjoint({"update", "share"}))
-        or any("advisory" in name for name in statement.calls)
-        or (is_mysql and "@" in text)
-    )
+class _Due(Exception):
+    """The read should move."""
 
 
-async def _try(
-    owner: SqlInstrumentor,
-    candidate: Candidate,
-    stack: AsyncExitStack,
-    settings: object,
-    markers: tuple[Rule, Mapping[str, str]],
-) -> Any:
-    """Returns the target of a candidate if the read can go there."""
-    try:
-        with suppress():  # the statements that set a connection up do not wait
-            link, target = await stack.enter_async_context(candidate.open())
-    except LookupError:  # it is busy
-        return None
-    except Exception:  # noqa: BLE001 - any driver; the read then waits for its replica
-        owner.unfit_until_s[candidate.key] = time.monotonic() + UNFIT_S
-        return None
-    if link.status() in {Status.FAILED, Status.LOST, Status.BUSY}:
-        return None
-    lookout, tracked = Lookout.on(owner, link), owner.tracked(link)
-    aside = Aside(link, tracked.state, owner.catalog(link.dialect, tracked.address))
-    rule, late = markers
-    if not (rule.serves(tracked.address.server) and (await lookout.identify()).identity):
-        owner.unfit_until_s[candidate.key] = time.monotonic() + UNFIT_S
-        return None
-    if tracked.state.is_open and await aside.is_fixed():
-        return None
-    source = lookout.source(None)
-    is_same = await lookout.settings() == settings
-    return target if is_same and await owner.reader.has_markers(rule, source, late) else None
+def _aside(owner: SqlInstrumentor, link: Link) -> Aside:
+    """Returns what runs our statements on a connection that is not within a call."""
+    tracked = owner.tracked(link)
+    tracked.conclude(tracked.state.observe(link.status()))
+    return Aside(link, tracked.state, owner.catalog(link.dialect, tracked.address))
+
+
+def _is_of_query(error: Exception) -> bool:
+    """Returns whether the replica would answer the query with the same error."""
+    code = error_code(error)
+    if isinstance(code, int):
+        return code not in _MYSQL_SERVER_ERRORS and not 2000 <= code < 3000
+    return code is not None and bool(_QUERY_ERRORS(code))
+
+
+@lru_cache(maxsize=100)
+def _warn_once(server: str, cause: str) -> None:
+    if cause:
+        _log.warning("A late read of %s cannot move to the primary, and waits: %s", server, cause)

@@ -5,12 +5,12 @@ Drivers of PostgreSQL know whether a transaction is open. For MySQL, the stateme
 
 from __future__ import annotations
 
-import time
 from enum import Enum, auto
 
 from rendezvous_raft.instrument.sql.link import Status
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
 from rendezvous_raft.shims.sql_drivers import ROLLED_BACK_BY_MYSQL, UNKNOWN_TO_POSTGRES, error_code
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sources import Snapshot
 
 MYSQL_CLIENT_ERRORS = range(2000, 3000)
@@ -102,7 +102,7 @@ class State:
         """Notes that the transaction has read."""
         self.is_pristine = False
         if not self.snapshot.is_taken:
-            self.snapshot.taken_s = time.monotonic()
+            self.snapshot.taken_s = clock.monotonic()
 
     def advance(
         self,

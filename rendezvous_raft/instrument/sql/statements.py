@@ -11,10 +11,13 @@ import re
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
+from itertools import pairwise
 
 CACHED_MAX = 1_024
 """Statements whose description is kept. Drivers with parameters send the same ones again."""
 CACHED_CHARACTERS_MAX = 4_096
+HIDDEN = "?"
+"""Stands for state of a connection that has no name, or whose name we cannot see."""
 
 
 class Step(Enum):
@@ -60,12 +63,14 @@ class Statement:
     """Whether it may change an isolation level."""
     subject: str = ""
     """The database of USE, or the id of a prepared transaction."""
-    sets_variable: bool = False
-    """Whether it may leave something in the connection that only the application knows about."""
+    variables: frozenset[str] = frozenset()
+    """The custom variables that it may set or read, or `HIDDEN`. The server does not list them."""
     is_plain_query: bool = False
     """Whether it is one query that can do nothing but read."""
     is_temporary: bool = False
     """Whether it is one statement that creates or drops a temporary object."""
+    keeps_state: bool = False
+    """Whether it is a query that uses a lock, a cursor or a variable of its connection."""
 
     @property
     def only_step(self) -> Step | None:
@@ -103,6 +108,7 @@ def describe(text: str, *, is_mysql: bool) -> Statement:
 def skim(text: str, *, is_mysql: bool) -> Statement:
     """Returns only what the text does to a transaction, which is quicker than `describe`."""
     is_simple = ";" not in text and "_isolation" not in text and "set_config" not in text
+    is_simple &= not (is_mysql and (":=" in text or " @" in text))
     if is_simple and (plain := _PLAIN.match(text)):
         return _SOME_QUERY if plain[1] else _SOME_CHANGE
     return describe(text, is_mysql=is_mysql)
@@ -181,7 +187,7 @@ def _pattern(*, is_mysql: bool, has_backslashes: bool) -> re.Pattern[str]:
     literal = text.format("'")
     return re.compile(
         rf"{ignored}|{literal}|%\(\w*+\)\w|%[sbt]\b|\$?\d++\b|(?P<name>{name})"
-        r"""|(?P<word>[\w$]++|[();])|(?P<comment>/\*)|(?P<unclosed>['"])""",
+        r"""|(?P<word>[\w$]++|[();@])|(?P<comment>/\*)|(?P<unclosed>['"])""",
         re.DOTALL,
     )
 
@@ -248,10 +254,11 @@ def _scan(text: str, *, is_mysql: bool) -> Statement:
     sets = any(part[0] in {"set", "begin", "start"} for part in parts) or "set_config" in words
     sets_isolation = sets and "isolation" in text.lower()
     names, calls = _names(words), calls - (_HARMLESS_IN_MYSQL if is_mysql else _HARMLESS)
-    sets_variable = (sets or "temporary" in words) and bool(_VARIABLE.search(text))
-    is_plain = steps == [Step.QUERY] and not (_names(calls) or sets)
+    variables = _variables(text, words, is_mysql=is_mysql)
+    is_plain = steps == [Step.QUERY] and not (_names(calls) or sets or (is_mysql and variables))
     is_temporary = len(parts) == 1 and _is_temporary(parts[0])
-    details = sets_isolation, subject, sets_variable, is_plain, is_temporary
+    keeps_state = steps == [Step.QUERY] and _keeps_state(parts[0], is_mysql=is_mysql)
+    details = sets_isolation, subject, variables, is_plain, is_temporary, keeps_state
     return Statement(tuple(steps), reads, names, _names(calls), *details)
 
 
@@ -261,20 +268,44 @@ _SOURCES = _set(
 _SCHEMA = _set("columns create databases fields index indexes keys schemas table tables triggers")
 """What SHOW of MySQL reads from the schema, which a request may have changed."""
 _VARIABLE = re.compile(
-    r"""\bset\s+(?:local\s+|session\s+)?"?\w+"?\.|\btemporary\b"""
-    r"|\bset_config\s*\(\s*+(?!'(?:timezone|search_path)')",
-    re.IGNORECASE,
+    r"""\bset\s++(?:local\s++|session\s++)?("?\w++"?\.[\w."]++)"""
+    r"|\b(?:set_config|current_setting)\s*+\(\s*+(?:'([\w.]++)'(?:::text)?\s*+[,)])?",
+    re.IGNORECASE | re.ASCII,
 )
+_MYSQL_VARIABLE = re.compile(r"(?<!@)@(?!@)|\btimestamp\s*+:?=", re.IGNORECASE)
 _TRANSACTION_NAME = re.compile(
     r"\b(?:prepare\s+transaction|prepared|xa\s+(?:end|commit|rollback))\s*+"
     r"((?:\w*+'[^']*+'|0x\w++)(?:\s*+,\s*+\w*+(?:'[^']*+')?)*+)",
     re.IGNORECASE,
 )
-_USE = re.compile(r"\buse\b\s*+(`[^`]++`|[\w$]++)(?=\s*+(?:;|$|/\*|--|#))", re.IGNORECASE)
+_USE = re.compile(r"(?<![\w$])use\b\s*+(`[^`]++`|[\w$]++)(?=\s*+(?:;|$|/\*|--|#))", re.IGNORECASE)
 
 
 def _names(tokens: set[str]) -> frozenset[str]:
-    return frozenset(token.removeprefix('"') for token in tokens - {"(", ")"})
+    return frozenset(token.removeprefix('"') for token in tokens - {"(", ")", "@"})
+
+
+def _variables(text: str, words: set[str], *, is_mysql: bool) -> frozenset[str]:
+    if is_mysql:
+        may_set = "@" in words or {"set", "timestamp"} <= words
+        is_hidden = "temporary" in words or (may_set and _MYSQL_VARIABLE.search(text))
+        return frozenset([HIDDEN] if is_hidden else ())
+    if words.isdisjoint({"set", "do", "set_config", "current_setting"}):
+        return frozenset()
+    names = ("".join(one).replace('"', "").lower() for one in _VARIABLE.findall(text))
+    return frozenset(name or HIDDEN for name in names if "." in name or not name)
+
+
+def _keeps_state(part: list[str], *, is_mysql: bool) -> bool:
+    pairs = set(pairwise(part))
+    return (
+        part[0] in {"declare", "copy", "handler", "do", "set"}
+        or not {"into", "sql_calc_found_rows"}.isdisjoint(part)
+        or any(("for", lock) in pairs for lock in ("update", "share", "no", "key"))
+        or (
+            is_mysql and ("@" in part or not pairs.isdisjoint({("lock", "in"), ("row_count", "(")}))
+        )
+    )
 
 
 def _is_temporary(part: list[str]) -> bool:

@@ -57,6 +57,7 @@ ROUTINES = {
 }
 
 
+UNCONFIRMED = "SELECT 1 FROM pg_stat_replication WHERE flush_lsn < sent_lsn"
 INSERT = "INSERT INTO items VALUES (1, 0)"
 ROWS = [(1, 0)]
 BOTH = ["psycopg", "pymysql"]
@@ -91,6 +92,7 @@ def mysql_options(url):
 
 class Servers:
     def __init__(self, stack, directory, kind):
+        self.kind = kind
         self.is_mysql = is_mysql = bool(kind)
         loop = asyncio.new_event_loop()  # for the link between the servers
         thread = threading.Thread(target=loop.run_forever, daemon=True)
@@ -147,15 +149,35 @@ class Servers:
         return {row[0] for row in rows if not row[0].startswith("=")}
 
     def replicate(self):
-        async def turn(switch):
-            switch()
-
         self._ticks += 1
-        asyncio.run_coroutine_threadsafe(turn(self._link.heal), self._loop).result()
+        self._turn(self._link.heal)
         self.sql(f"INSERT INTO posts VALUES ('{self._ticks}', '')")
         while not self.sql(f"SELECT 1 FROM posts WHERE id = '{self._ticks}'", region="us"):
             pass
-        asyncio.run_coroutine_threadsafe(turn(self._link.cut), self._loop).result()
+        # The standby's confirmation shows whom it follows, also after the cut.
+        while not self.is_mysql and self.sql(UNCONFIRMED):
+            pass
+        self._turn(self._link.cut)
+
+    @contextmanager
+    def paused(self):
+        """Lets a standby of PostgreSQL receive changes without applying them."""
+        if self.is_mysql:
+            yield
+            return
+        self.sql("SELECT pg_wal_replay_pause()", region="us")
+        self._turn(self._link.heal)
+        try:
+            yield
+        finally:
+            self._turn(self._link.cut)
+            self.sql("SELECT pg_wal_replay_resume()", region="us")
+
+    def _turn(self, switch):
+        async def turn():
+            switch()
+
+        asyncio.run_coroutine_threadsafe(turn(), self._loop).result()
 
 
 class Proxy(ExitStack):
@@ -164,7 +186,9 @@ class Proxy(ExitStack):
     def __init__(self, target, sent=None):
         super().__init__()
         self._sent = [] if sent is None else sent
-        self.target, self.round_trips = target, 0
+        self.target, self.round_trips, self.connections = target, 0, 0
+        self.silent_from = None
+        """Messages with these bytes get lost."""
         self._listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.url = target.replace(str(urlsplit(target).port), str(self._listener.getsockname()[1]))
         self._stopping, stop = map(self.enter_context, socket.socketpair())
@@ -181,6 +205,7 @@ class Proxy(ExitStack):
                     return
                 if one is self._listener:
                     client = stack.enter_context(one.accept()[0])
+                    self.connections += 1
                     place = "127.0.0.1", urlsplit(self.target).port
                     server = stack.enter_context(socket.create_connection(place))
                     peers |= {client: server, server: client}
@@ -195,7 +220,8 @@ class Proxy(ExitStack):
                         else:
                             self._sent.append(data)
                         is_awaited[peers[one]] = True
-                    peers[one].sendall(data)
+                    if self.silent_from is None or self.silent_from not in data:
+                        peers[one].sendall(data)
                 else:
                     del peers[other := peers.pop(one)]
                     other.close()

@@ -269,24 +269,6 @@ def test_an_engine_makes_its_first_connection_after_a_write(rig):
         assert rig.connect("us").execute(READ) == ROWS
 
 
-@pytest.mark.parametrize(
-    "setting",
-    [
-        "SET search_path = information_schema, public",
-        "SELECT set_config('app.tenant', 'blue', false)",
-        "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
-    ],
-)
-@using(["postgresql+psycopg"])
-def test_a_read_that_could_mean_something_else_on_the_primary_waits(rig, setting):
-    rig.instrument(standalone=True, when_late="primary", is_in_driver=True)
-    writer, reader = rig.connect(), rig.connect("us", autocommit=False)
-    with request():
-        reader.execute(setting)
-        writer.execute(INSERT)
-        assert is_held(reader)
-
-
 @using(["psycopg", "psycopg2", *MYSQL])
 def test_django_reads_the_primary_and_never_loads_grpc(rig, tmp_path):
     replicate_origin(rig)

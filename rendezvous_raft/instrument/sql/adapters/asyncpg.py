@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -18,6 +18,7 @@ from asyncpg.prepared_stmt import PreparedStatement
 
 from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.sql.adapters import asyncpg_codecs
 from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.dialects import POSTGRES
@@ -82,17 +83,23 @@ class AsyncpgLink(Link):
         await protocol.copy_out(f"COPY ({text}) TO STDOUT (FORMAT csv)", receive, None)
         return list(csv.reader(io.StringIO(as_text(received))))
 
-    def reopener(self) -> Reopen:
+    def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         old = self.connection
+        place, parameters, records = old._addr, old._params, asyncpg.Record
+        if address is not None:
+            host, port = address.host or "localhost", address.port
+            place = f"{host}/.s.PGSQL.{port}" if host.startswith("/") else (host, port)
+            parameters = parameters._replace(database=address.database)
+            records = old._protocol.get_record_class()
         connect = partial(
             connect_utils._connect_addr,
-            addr=old._addr,
+            addr=place,
             loop=old._loop,
-            params=old._params,
+            params=parameters,
             config=old._config,
             connection_class=asyncpg.Connection,
-            record_class=asyncpg.Record,
+            record_class=records,
         )
 
         @asynccontextmanager
@@ -104,6 +111,19 @@ class AsyncpgLink(Link):
                 connection.terminate()
 
         return reopen
+
+    def options(self) -> Hashable:
+        """See `Link.options`."""
+        own = self.connection
+        return own._config, own._protocol.get_record_class(), asyncpg_codecs.types_of(own)
+
+    async def equip(self, twin: Link) -> None:
+        """See `Link.equip`."""
+        await asyncpg_codecs.copy(self.connection, twin.connection)
+
+    def fileno(self) -> int:
+        """See `Link.fileno`."""
+        return int(self.connection._transport.get_extra_info("socket").fileno())
 
 
 def link_to(connection: Any) -> Link | None:

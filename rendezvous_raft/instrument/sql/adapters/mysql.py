@@ -7,7 +7,7 @@ and saves them before each statement of ours.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from rendezvous_raft.instrument.sql.diagnostics import Diagnostics, Result
 from rendezvous_raft.instrument.sql.dialects import MYSQL
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import (
+    Address,
     Link,
     as_text,
 )
@@ -54,6 +55,16 @@ class MysqlLink(Link):
         """See `Link.backend`."""
         return int(self.connection.thread_id())
 
+    def options(self) -> Hashable:
+        """See `Link.options`."""
+        return super().options(), self.connection.encoding
+
+    async def adopt_diagnostics(self, twin: Link) -> None:
+        """See `Link.adopt_diagnostics`."""
+        assert isinstance(twin, MysqlLink)  # noqa: S101 - it has the same driver
+        await twin.diagnostics().save(twin.send)
+        diagnostics_of[self.connection] = diagnostics_of.pop(twin.connection)
+
     def note_write(self) -> None:
         """See `Link.note_write`."""
         self.diagnostics().may_write = True
@@ -81,6 +92,13 @@ class MysqlLink(Link):
         if known.unseen is not None and self.connection.open:
             known.note(self.last_result() if known.unseen else Result(0, has_conditions=False))
         return known
+
+
+def place_of(address: Address) -> dict[str, Any]:
+    """Returns an address as the options of both drivers."""
+    is_socket = address.host.startswith("/")
+    host = "localhost" if is_socket or not address.host else address.host
+    return {"host": host, "port": address.port, "unix_socket": address.host * is_socket}
 
 
 def connection_hooks(kind: type, link: type[MysqlLink]) -> Iterable[tuple[Any, str, Hook]]:

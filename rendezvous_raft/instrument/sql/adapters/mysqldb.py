@@ -19,12 +19,14 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
     connection_hooks,
     diagnostics_of,
+    place_of,
 )
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.diagnostics import Result
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import (
+    CONNECT_S_MAX,
     Address,
     Link,
     Reopen,
@@ -89,9 +91,15 @@ class MysqldbLink(MysqlLink):
         result = self.connection.store_result()
         return as_rows(result and result.fetch_row(0))
 
-    def reopener(self) -> Reopen:
+    def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         connect = _settings.get(self.connection)
+        if connect is not None and address is not None:
+            options = connect.keywords | place_of(address) | {"connect_timeout": CONNECT_S_MAX}
+            options["db" if "db" in options else "database"] = address.database
+            if not options["unix_socket"]:
+                del options["unix_socket"]
+            connect = partial(Connection, *connect.args, **options)
 
         @asynccontextmanager
         async def reopen() -> AsyncGenerator[Link]:
@@ -101,6 +109,11 @@ class MysqldbLink(MysqlLink):
                 yield MysqldbLink(connection)
 
         return reopen
+
+    async def equip(self, twin: Link) -> None:
+        """See `Link.equip`."""
+        for name in ("encoders", "converter", "cursorclass"):
+            setattr(twin.connection, name, getattr(self.connection, name))
 
 
 def link_to(connection: Any) -> Link | None:

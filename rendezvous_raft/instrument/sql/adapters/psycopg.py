@@ -7,7 +7,7 @@ until the application synchronizes the pipeline, and looks precede its first sta
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator, Iterable
+from collections.abc import AsyncGenerator, Generator, Hashable, Iterable
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -30,8 +30,10 @@ from rendezvous_raft.instrument.sql.link import (
     Status,
     as_rows,
     as_text,
+    redirected,
 )
 from rendezvous_raft.instrument.sql.statements import Statement
+from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.flavors import resolved
 
 _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
@@ -96,21 +98,37 @@ class PsycopgLink(Link):
         """See `Link.begin`."""
         await self.run(self.connection._get_tx_start_command().decode())
 
-    def reopener(self) -> Reopen:
+    def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         info = self.connection.info
         kind: Any = psycopg.AsyncConnection if self.is_async else psycopg.Connection
-        connect = partial(kind.connect, info.dsn, password=info.password or None, autocommit=True)
+        parameters = redirected(info.get_parameters(), address)
+        if address is not None:
+            parameters["client_encoding"] = info.parameter_status("client_encoding")
+        connect = partial(
+            kind.connect, **parameters, password=info.password or None, autocommit=True
+        )
 
         @asynccontextmanager
         async def reopen() -> AsyncGenerator[Link]:
             connection = await resolved(connect())
             try:
-                yield PsycopgLink(connection)
+                yield PsycopgLink(unwrapped(connection))
             finally:
                 await resolved(connection.close())
 
         return reopen
+
+    def options(self) -> Hashable:
+        """See `Link.options`."""
+        return super().options(), self.connection.info.parameter_status("client_encoding")
+
+    async def equip(self, twin: Link) -> None:
+        """See `Link.equip`."""
+        for name in ("cursor_factory", "server_cursor_factory", "row_factory", "_notice_handlers"):
+            setattr(twin.connection, name, getattr(self.connection, name))
+        twin.connection._adapters = self.connection.adapters
+        twin.connection.prepare_threshold = None  # the primary may be behind a pooler
 
     def _exchange(self, text: str) -> Generator[Any, Any, Rows]:
         pgconn, encoding = self.connection.pgconn, "ascii"

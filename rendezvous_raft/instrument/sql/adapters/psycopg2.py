@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import cache, partial
 from typing import Any
@@ -31,6 +31,7 @@ from rendezvous_raft.instrument.sql.link import (
     Status,
     as_rows,
     as_text,
+    redirected,
 )
 from rendezvous_raft.instrument.sql.statements import Statement
 
@@ -86,9 +87,12 @@ class Psycopg2Link(Link):
             getattr(extensions.connection, verb.lower())(self.connection)
         await super().end(verb)
 
-    def reopener(self) -> Reopen:
+    def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         dsn = extensions.make_dsn(self.connection.dsn, password=self.connection.info.password)
+        if address is not None:
+            encoding = {"client_encoding": self.connection.encoding}
+            dsn = extensions.make_dsn(dsn, **redirected(encoding, address))
 
         @asynccontextmanager
         async def reopen() -> AsyncGenerator[Link]:
@@ -96,6 +100,22 @@ class Psycopg2Link(Link):
                 yield Psycopg2Link(connection)
 
         return reopen
+
+    def options(self) -> Hashable:
+        """See `Link.options`."""
+        return super().options(), self.connection.encoding
+
+    async def equip(self, twin: Link) -> None:
+        """See `Link.equip`."""
+        own, other = self.connection, twin.connection
+        other.autocommit, other.cursor_factory, other.notices = (
+            True,
+            own.cursor_factory,
+            own.notices,
+        )
+        for name in ("string_types", "binary_types"):
+            getattr(other, name).clear()
+            getattr(other, name).update(getattr(own, name))
 
 
 def link_to(connection: Any) -> Link | None:

@@ -16,12 +16,14 @@ from rendezvous_raft.instrument.sql.adapters.mysql import (
     MysqlLink,
     connection_hooks,
     diagnostics_of,
+    place_of,
 )
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.diagnostics import Result
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import (
+    CONNECT_S_MAX,
     Address,
     Link,
     Reopen,
@@ -82,9 +84,12 @@ class PymysqlLink(MysqlLink):
                 return True
         return self._has_flag()
 
-    def reopener(self) -> Reopen:
+    def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         settings = vars(self.connection) | dict.fromkeys(("_sock", "_rfile", "_result"))
+        if address is not None:
+            settings |= place_of(address) | {"db": address.database or None, "_secure": False}
+            settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
 
         @asynccontextmanager
         async def reopen() -> AsyncGenerator[Link]:
@@ -95,6 +100,15 @@ class PymysqlLink(MysqlLink):
                 yield PymysqlLink(connection)
 
         return reopen
+
+    async def equip(self, twin: Link) -> None:
+        """See `Link.equip`."""
+        for name in ("encoders", "decoders", "cursorclass", "use_unicode", "_read_timeout"):
+            setattr(twin.connection, name, getattr(self.connection, name))
+
+    def fileno(self) -> int:
+        """See `Link.fileno`."""
+        return int(self.connection._sock.fileno())
 
     def _has_flag(self) -> bool:
         return bool(self.connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)

@@ -1,28 +1,30 @@
 """Sends a query of SQLAlchemy to the primary while its replica is late. See `primary.py`.
 
-The query runs on a connection from the pool of another engine, which returns there as soon as the
-rows are fetched. A result that streams stays on its own connection, and waits.
+A late query gets a `MovedCursor`. All else happens on the application's own `Connection`, with the
+events, options and log of its engine. A result that streams stays on its replica, and waits.
 """
 # ruff: noqa: SLF001 - the library has no public way to do this
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+import inspect
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import log
-from sqlalchemy.engine import Connection, Engine
-from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
-from sqlalchemy.pool import NullPool, QueuePool, _ConnectionRecord
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy import log, util
+from sqlalchemy.engine import Engine
+from sqlalchemy.engine.default import DefaultExecutionContext
+from sqlalchemy.pool import _ConnectionRecord
 
 from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import primary
+from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
-from rendezvous_raft.instrument.sql.link import Link
+from rendezvous_raft.instrument.sql.link import Address, Link
+from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor, Result, fetch
+from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import run_now
 
@@ -37,7 +39,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield log, "instance_logger", _note_engine
     yield Engine, "connect", _note_engine  # it may be older than the instrumentation
     yield _ConnectionRecord, "_ConnectionRecord__connect", _set_up
-    yield Connection, "_execute_context", _execute
+    yield DefaultExecutionContext, "create_cursor", _create_cursor
 
 
 def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
@@ -51,71 +53,77 @@ def _set_up(_: object, original: Hook, /, *arguments: Any, **options: Any) -> An
         return original(*arguments, **options)
 
 
-def _execute(
-    owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
-) -> Any:
-    if not (primary.may_move(owner) and len(arguments) > 4 and _can_move(connection, arguments[4])):
-        return original(connection, *arguments, **options)
-    if (link := owner.link_to(connection)) is None:
-        return original(connection, *arguments, **options)
-    run: Hook = await_only if connection.dialect.is_async else run_now
-    candidates, stack = partial(_candidates, owner, connection.engine), AsyncExitStack()
-    try:
-        moved = run(primary.choose(owner, link, str(arguments[2]), candidates, stack))
-        if moved is None:
-            return original(connection, *arguments, **options)
-        if getattr(connection, "_is_future", True) and not connection.in_transaction():
-            connection._autobegin()  # as its own query would
-        result = original(moved, *arguments, **options)
-        if result.returns_rows:
-            result.cursor_strategy = FullyBufferedCursorFetchStrategy(result.cursor)
-            result.cursor.close()
-        return result
-    finally:
-        run(stack.aclose())
+def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
+    cursor, connection = original(context), context.root_connection
+    if not (primary.may_move(owner) and _can_move(context)):
+        return cursor
+    link, text = owner.link_to(connection), getattr(context, "unicode_statement", "")
+    if link is None or not primary.may_move(owner, link.connection):
+        return cursor
+    run: Hook = util.await_only if link.is_async else run_now
+    addresses = partial(_addresses, connection.engine)
+    if not run(primary.Move(owner, link, text, addresses).is_due()):
+        return cursor
+
+    async def call(function: Hook, *arguments: Any) -> Any:
+        return (
+            await util.greenlet_spawn(function, *arguments)
+            if link.is_async
+            else function(*arguments)
+        )
+
+    # An event may change the statement, or send others with this cursor first.
+    async def execute(statement: Any, *arguments: Any, **options: Any) -> Any:
+        def send(one: Any) -> Any:
+            return one.execute(statement, *arguments, **options)
+
+        move = primary.Move(owner, link, str(statement), addresses)
+        if result := await move.run(partial(call, _send, connection, cursor, send)):
+            return result
+        if link.connection is not connection:  # the hooks are in the driver
+            return await call(send, cursor)
+        async with Call(owner, link, str(statement)):
+            return await call(send, cursor)
+
+    return MovedCursor(cursor, execute=lambda *more, **options: run(execute(*more, **options)))
 
 
-def _can_move(connection: Any, options: Any) -> bool:
+def _can_move(context: Any) -> bool:
+    connection = context.root_connection
+    if context.dialect.name not in SQLALCHEMY_DIALECTS or context._is_server_side:
+        return False
     # The adapter of asyncpg begins its transaction later, so its driver does not know the level.
     chosen = connection.get_execution_options().get("isolation_level")
     level = str(chosen or connection.default_isolation_level).upper()
-    is_fixed = ("REPEATABLE" in level or "SERIALIZABLE" in level) and not _commits_each(connection)
-    transaction = connection.get_transaction()
-    return (
-        connection._still_open_and_dbapi_connection_is_valid
-        and (transaction is None or transaction.is_active)
-        and not (is_fixed or options.get("stream_results") or options.get("yield_per"))
-    )
+    is_fixed = "REPEATABLE" in level or "SERIALIZABLE" in level
+    return not context.executemany and (not is_fixed or connection._is_autocommit_isolation())
 
 
-def _commits_each(connection: Any) -> bool:
-    return bool(connection._is_autocommit_isolation())
+def _send(connection: Any, like: Any, execute: Hook, twin: Link) -> Result:
+    dbapi = twin.connection
+    if twin.is_async:  # SQLAlchemy gives these drivers an adapter with the DB-API
+        own = connection.connection.dbapi_connection
+        offered = {
+            "dbapi": connection.dialect.dbapi,
+            "connection": twin.connection,
+            "prepared_statement_cache_size": 0,
+            "prepared_statement_name_func": getattr(own, "_prepared_statement_name_func", None),
+        }
+        wanted = inspect.signature(type(own)).parameters
+        dbapi = type(own)(**{name: offered[name] for name in offered if name in wanted})
+        if connection.dialect.driver == "asyncpg":
+            dbapi.isolation_level = "autocommit"  # the twin has begun its transaction
+    return fetch(twin, dbapi.cursor(), like, execute)
 
 
-def _candidates(owner: SqlInstrumentor, own: Any) -> Iterator[primary.Candidate]:
-    for engine in sorted(_engines, key=lambda one: one.url.database != own.url.database):
-        # Other pools would hand out a connection that is in use.
-        has_pool = isinstance(engine.pool, QueuePool | NullPool) and engine.pool is not own.pool
-        if has_pool and type(engine.dialect) is type(own.dialect):
-            yield primary.Candidate(engine.url, partial(_open, owner, engine))
-
-
-@asynccontextmanager
-async def _open(owner: SqlInstrumentor, engine: Any) -> AsyncGenerator[tuple[Link, Any]]:
-    async def call(function: Hook) -> Any:
-        return await greenlet_spawn(function) if engine.dialect.is_async else function()
-
-    pool = engine.pool
-    if (
-        isinstance(pool, QueuePool)
-        and not pool.checkedin()
-        and 0 <= pool._max_overflow <= pool.overflow()
-    ):
-        raise LookupError("its pool is exhausted, perhaps by this request")
-    connection = await call(engine.connect)
-    try:
-        if (link := await call(partial(owner.link_to, connection))) is None:
-            raise LookupError("its driver is not instrumented")
-        yield link, connection
-    finally:
-        await call(connection.close)
+def _addresses(own: Any) -> Iterator[Address]:
+    is_mysql = own.dialect.name != "postgresql"
+    for engine in filter(None, [one() for one in _engines.keyrefs()]):
+        name = engine.dialect.name
+        if name in SQLALCHEMY_DIALECTS and (name != "postgresql") == is_mysql:
+            # Only the function that connects has the URL together with the `connect_args`.
+            creator = engine.pool._creator
+            is_own = getattr(creator, "__module__", "") == "sqlalchemy.engine.create"
+            known = inspect.getclosurevars(creator).nonlocals if is_own else {}
+            if options := known.get("cparams") or engine.url.translate_connect_args():
+                yield from primary.addresses_in(options, is_mysql=is_mysql)

@@ -1,0 +1,416 @@
+"""A read that moves to the primary differs only in its server. Drivers and servers are real."""
+# ruff: noqa: S608
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import django
+import psycopg
+import pytest
+import sqlalchemy
+from django.conf import settings as django_settings
+from django.db.utils import ConnectionHandler
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+from sql_rig import BUMP, INSERT, READ, ROWS, SQLALCHEMY, Proxy, Servers, using
+from sqlalchemy.ext.asyncio import create_async_engine
+from support.waiting import until_sync
+
+from rendezvous_raft.client.evidence import reads_without_evidence
+from rendezvous_raft.context import use_session
+from rendezvous_raft.instrument import moved_reads
+from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.sql import moved_cursor, primary
+from rendezvous_raft.instrument.sql.adapters import django as django_adapter
+from rendezvous_raft.instrument.sql.adapters import sqlalchemy as sqlalchemy_adapter
+from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, _without_root, find_postgres
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.shims.sql_drivers import error_code
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+
+DJANGO = "psycopg"
+ENGINES = [one for one in SQLALCHEMY if not one.endswith(("pg8000", "asyncmy"))]
+ORIGIN = f"INSERT INTO rendezvous_branches (branch_id) VALUES ('{horizon.ORIGIN}{1:026}')"
+
+POSTGRES = {
+    "schema": [
+        "CREATE TABLE secrets AS SELECT 'hash' AS hash",
+        "CREATE ROLE guest; CREATE ROLE reports LOGIN IN ROLE guest",
+        "ALTER ROLE reports SET statement_timeout = '90s'",
+        "CREATE TABLE notes AS SELECT unnest(ARRAY['red', 'blue']) AS tenant",
+        "ALTER TABLE notes ENABLE ROW LEVEL SECURITY",
+        "CREATE POLICY own ON notes USING (tenant = current_setting('app.tenant', true))",
+        """CREATE FUNCTION enter(text) RETURNS text STABLE
+        RETURN set_config('app.' || 'tenant', $1, false)""",
+        "CREATE SCHEMA archive CREATE VIEW items AS SELECT id, -n AS n FROM public.items",
+        "GRANT USAGE ON SCHEMA archive TO guest",
+        "GRANT SELECT ON items, archive.items, notes, rendezvous_branches TO guest",
+        "ALTER SYSTEM SET IntervalStyle = 'iso_8601'",  # only on the primary
+        "SELECT pg_reload_conf()",
+    ],
+    "options": [{}, {"search_path": "archive,public"}, {"app.tenant": "red", "work_mem": "77kB"}],
+    "settings": [
+        "SET ROLE guest",
+        "SET LOCAL ROLE guest",
+        "SET search_path = archive, public",
+        "SET TIME ZONE 'Asia/Tokyo'",
+        "SET LOCAL statement_timeout = '80s'",
+        "SET app.tenant = 'blue'",
+        "SELECT set_config('app.mood', 'it''s \\ ü', true)",
+        "SELECT enter('red')",
+        "RESET ALL",
+    ],
+    "queries": [
+        "SELECT n, current_user::text, current_setting('statement_timeout') FROM items",
+        "SELECT n, tenant, current_setting('app.mood', true) FROM items LEFT JOIN notes ON true",
+        "SELECT to_timestamp(n), to_timestamp(n)::text, (n * interval '1 day')::text FROM items",
+        "SELECT jsonb_build_array(n), md5('')::uuid, current_setting('work_mem') FROM items",
+        "SELECT n / 0 FROM items",
+        "SELECT hash FROM secrets",
+    ],
+}
+MYSQL = {
+    "schema": [
+        "CREATE TABLE secrets (hash text)",
+        "CREATE USER reports@'127.0.0.1'",
+        "GRANT SELECT ON items TO reports@'127.0.0.1'",
+        "GRANT SELECT ON rendezvous_branches TO reports@'127.0.0.1'",
+        "SET GLOBAL div_precision_increment = 7",  # only on the primary
+    ],
+    "options": [{}, {"init_command": "SET lc_time_names = 'de_DE'"}, {"sql_mode": "ANSI"}],
+    "settings": [
+        "SET time_zone = '+09:00'",
+        "SET sql_mode = ''",
+        "SET collation_connection = utf8mb4_bin",
+        "SET group_concat_max_len = 5",
+    ],
+    "queries": [
+        "SELECT n, CURRENT_USER(), 'a@b' = 'A@b', '1' || '0', n / 3 FROM items",
+        "SELECT FROM_UNIXTIME(n), MONTHNAME('2026-03-01') FROM items",
+        "SELECT GROUP_CONCAT(n, 'a long text') FROM items",
+        "SELECT misspelt FROM items",
+        "SELECT hash FROM secrets",
+    ],
+}
+
+
+class Application(ExitStack):
+    """Has databases of Django or engines of SQLAlchemy, as the driver of the rig says."""
+
+    def __init__(self, rig, monkeypatch):
+        super().__init__()
+        self._rig, self._databases = rig, ConnectionHandler({})
+        monkeypatch.setattr(django_adapter, "connections", self._databases)
+        sqlalchemy_adapter._engines.clear()
+
+    def add(self, url, *, user="", options=None, autocommit=True):
+        """Returns a function that runs a statement, and returns all that a program can observe."""
+        url, options = sqlalchemy.make_url(url), options or {}
+        url = url.set(username=user or url.username)
+        if "asyncpg" in self._rig.driver:
+            options = {"server_settings": options}
+        elif not self._rig.servers.is_mysql:
+            options = {"options": " ".join(f"-c{name}={options[name]}" for name in options)}
+        add = self._add_database if self._rig.driver == DJANGO else self._add_engine
+        return partial(_observe, add(url, options, autocommit))
+
+    def _add_database(self, url, options, autocommit):
+        known = self._databases.settings
+        known[alias := str(len(known))] = known["default"] | {
+            "ENGINE": "django.db.backends.postgresql",
+            "HOST": url.host,
+            "PORT": url.port,
+            "USER": url.username,
+            "NAME": url.database,
+            "OPTIONS": options,
+            "AUTOCOMMIT": autocommit,
+        }
+        database = self._databases[alias]
+        database.force_debug_cursor = True
+        self.callback(database.close)
+
+        def run(text, *, streams=False):
+            with database.chunked_cursor() if streams else database.cursor() as cursor:
+                cursor.execute(text)
+                rows = cursor.description and [*cursor.fetchmany(1), *cursor]
+                shown = cursor.rowcount, str(cursor.description), cursor.statusmessage
+                assert cursor.connection is database.connection
+            return rows, shown, database.queries[-1]["sql"]
+
+        return run
+
+    def _add_engine(self, url, options, autocommit):
+        rig, events, opened = self._rig, [], []
+        engine = (create_async_engine if "async" in rig.driver else sqlalchemy.create_engine)(
+            url.set(drivername=rig.driver),
+            connect_args=options,
+            echo=False,
+            poolclass=sqlalchemy.NullPool,
+            isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED",
+            json_deserializer=lambda text: ("decoded", len(text)),
+        )
+
+        @sqlalchemy.event.listens_for(
+            getattr(engine, "sync_engine", engine), "after_cursor_execute"
+        )
+        def note(connection, cursor, statement, *_):
+            events.append((statement, cursor.rowcount, str(cursor.description)))
+
+        def run(text):
+            if not opened:
+                opened.append(self.enter_context(rig.block(engine.connect())))
+            result = rig.done(opened[0].exec_driver_sql(text))
+            count, rows = result.rowcount, result.returns_rows and list(map(tuple, result))
+            if rig.servers.is_mysql:
+                events.append(opened[0].exec_driver_sql("SHOW WARNINGS").all())
+                del events[-2]
+            return rows, count, opened[0].in_transaction(), events[-2:]
+
+        return run
+
+
+def _observe(run, text, **options):
+    try:
+        return run(text, **options)
+    except (django.db.Error, sqlalchemy.exc.DBAPIError) as error:
+        return "error", type(error), error_code(error)
+
+
+@pytest.fixture
+def application(rig, monkeypatch):
+    """Returns a function that makes an `Application`. The rule is like that of `init`."""
+    if not django_settings.configured:
+        databases = {"default": {"ENGINE": "django.db.backends.postgresql"}}
+        django_settings.configure(DATABASES=databases, LOGGING_CONFIG=None)
+        django.setup()
+    if not rig.sql("SELECT 1 FROM information_schema.tables WHERE table_name = 'secrets'"):
+        rig.sql(*(MYSQL if rig.servers.is_mysql else POSTGRES)["schema"])
+        if rig.servers.is_mysql and "MariaDB" not in rig.sql("SELECT version()")[0][0]:
+            rig.sql("GRANT REPLICATION CLIENT ON *.* TO reports@'127.0.0.1'")
+    rig.sql(ORIGIN, INSERT)
+    rig.servers.replicate()
+    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 30.0)
+    primary._warn_once.cache_clear()
+    rule = {"when_late": "primary", "on_timeout": "proceed", "timeout": 0.3}
+    rig.instrument(standalone=True, is_in_driver=True, **rule)
+    return lambda: rig.enter_context(Application(rig, monkeypatch))
+
+
+@contextmanager
+def request():
+    """Yields a counter that gets the moved reads of the block, and those without evidence."""
+
+    def counts():
+        guessed = sum(reads_without_evidence().values())
+        return Counter(moved=moved_reads().get("shop", 0), guessed=guessed)
+
+    before, added = counts(), Counter()
+    with use_session(new_request()):
+        yield added
+    added.update(counts() - before)
+
+
+@using([DJANGO, *ENGINES])
+def test_a_moved_read_equals_the_same_read_of_a_replica_that_has_caught_up(rig, application):
+    kind, (writes, reads) = MYSQL if rig.servers.is_mysql else POSTGRES, rig.servers.urls.values()
+
+    @settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck), database=None)
+    @given(
+        user=st.sampled_from(["", "reports"]),
+        options=st.sampled_from(kind["options"]),
+        autocommit=st.booleans(),
+        others=st.lists(st.sampled_from([writes, reads, writes + "_missing"]), max_size=2),
+        texts=st.lists(st.sampled_from(kind["settings"] + kind["queries"]), max_size=8),
+    )
+    @example("reports", kind["options"][2], True, [reads], kind["queries"])
+    @example("", {}, False, [], kind["settings"][:8] + kind["queries"])
+    @example("", {}, True, [], [kind["queries"][-2], kind["settings"][0]])
+    def compare(user, options, autocommit, others, texts):
+        def read(app):
+            run, seen = app.add(reads, user=user, options=options, autocommit=autocommit), []
+            for text in (READ, *texts, *kind["queries"][:2]):
+                seen.append((text, run(text)))
+                if seen[-1][1][0] == "error" and not autocommit:
+                    break  # the application has to roll back
+            return seen
+
+        with application() as app, rig.servers.paused():
+            engines = [app.add(one) for one in others]
+            writer = app.add(writes, autocommit=False)
+            rig.sql("DELETE FROM posts")
+            with request() as counts:
+                writer(BUMP), writer("COMMIT"), writer("BEGIN")
+                with use_session(new_request()):
+                    writer("INSERT INTO posts VALUES ('open', '')")
+                moved = read(app)
+            writer("COMMIT")
+            del engines
+        assert rig.sql("SELECT id FROM posts") == [("open",)], "the open transaction has survived"
+        assert counts["moved"] >= sum(" FROM " in text for text, _ in moved)
+        assert counts["guessed"] <= texts.count("SELECT enter('red')"), "only that call returns"
+        rig.servers.replicate()
+        with application() as app:
+            assert moved == read(app)
+
+    compare()
+
+
+@pytest.mark.parametrize("silent_from", [b"", b"READ ONLY", READ.encode()])
+@using([DJANGO, *ENGINES])
+def test_a_silent_primary_costs_a_request_one_attempt(rig, application, monkeypatch, silent_from):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"])), application()
+    plain = {"ssl_disabled": True} if "pymysql" in rig.driver else {}
+    writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"], options=plain)
+    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 0.3)
+    with request() as counts:
+        writer(BUMP)
+        proxy.silent_from = silent_from
+        assert [reader(READ)[0] for _ in range(3)] == [ROWS] * 3
+    proxy.silent_from = None
+    assert counts["guessed"] >= 3
+    assert proxy.connections <= 2
+
+
+@using([DJANGO, "postgresql+asyncpg"])
+def test_a_lock_of_the_application_on_the_primary_is_no_deadlock(rig, application, monkeypatch):
+    app = application()
+    writer, reader = map(app.add, rig.servers.urls.values())
+    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 0.3)
+    with request():
+        writer(BUMP), writer("BEGIN"), writer("LOCK TABLE items")
+        assert reader(READ)[0] == ROWS
+        until_sync(lambda: not rig.sql("SELECT 1 FROM pg_locks WHERE NOT granted"))
+
+
+@using([DJANGO, "postgresql+psycopg_async"])
+def test_moved_reads_share_a_connection_that_closes_when_idle(rig, application):
+    app, ours = application(), "SELECT pid FROM pg_stat_activity WHERE usename = 'reports'"
+    writer, reader = (
+        app.add(rig.servers.urls["eu"]),
+        app.add(rig.servers.urls["us"], user="reports"),
+    )
+    with rig.servers.paused(), request():
+        writer(BUMP)
+        backends = {reader("SELECT n, pg_backend_pid() FROM items")[0][0] for _ in range(10)}
+    assert {n for n, _ in backends} == {1}
+    assert len(backends) < 10
+    until_sync(lambda: not rig.sql(ours))
+
+
+@using([DJANGO])
+def test_a_read_leaves_the_last_connections_to_the_application(rig, application, caplog):
+    rig.sql("ALTER ROLE reports CONNECTION LIMIT 1")
+    rig.callback(rig.sql, "ALTER ROLE reports CONNECTION LIMIT -1")
+    app = application()
+    with rig.servers.paused(), request() as counts:
+        app.add(rig.servers.urls["eu"])(BUMP)
+        assert app.add(rig.servers.urls["us"], user="reports")(READ)[0] == ROWS
+    assert counts == {"guessed": 1}
+    assert "few of its connections are left" in caplog.text
+
+
+@using([DJANGO])
+def test_only_a_short_stream_moves(rig, application, monkeypatch):
+    monkeypatch.setattr(moved_cursor, "STREAMED_ROWS_MAX", 3)
+    writer, reader = map(application().add, rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP)
+        assert reader("SELECT n FROM items, generate_series(1, 3)", streams=True)[0] == [(1,)] * 3
+        assert reader("SELECT n FROM items, generate_series(1, 4)", streams=True)[0] == [(0,)] * 4
+    assert counts["guessed"] == 1
+
+
+@pytest.mark.parametrize(
+    ("rig", "setting", "query"),
+    [
+        (DJANGO, "SELECT set_config('app' || '.mood', 'calm', false)", READ),
+        (DJANGO, "SET SESSION AUTHORIZATION reports", READ),
+        (DJANGO, "BEGIN ISOLATION LEVEL REPEATABLE READ", READ),
+        (DJANGO, "SELECT 1", "SELECT id, n FROM items WHERE pg_try_advisory_lock(1)"),
+        (DJANGO, "SELECT 1", "SELECT id, n FROM items, pg_stat_wal_receiver"),
+        ("mysql+pymysql", "SET @tenant = 1", READ),
+        ("mysql+pymysql", "SELECT @tenant := 1", READ),
+        ("mysql+pymysql", "CREATE TEMPORARY TABLE secrets (n int)", READ),
+        ("mysql+pymysql", "DO 1", READ + " LOCK IN SHARE MODE"),
+    ],
+    indirect=["rig"],
+)
+def test_a_read_whose_session_cannot_be_copied_stays(rig, application, setting, query):
+    writer, reader = map(application().add, rig.servers.urls.values())
+    assert reader(setting)[0] != "error"
+    with request() as counts:
+        writer(BUMP)
+        assert reader(query)[0] == ROWS
+    assert counts == {"guessed": 1}
+
+
+@using(["mysql+pymysql"])
+def test_an_account_with_more_rights_on_the_primary_stays(rig, application):
+    rig.sql("GRANT SELECT ON secrets TO reports@'127.0.0.1'")
+    rig.callback(rig.sql, "REVOKE SELECT ON secrets FROM reports@'127.0.0.1'")
+    app = application()
+    with request():
+        app.add(rig.servers.urls["eu"])(BUMP)
+        assert app.add(rig.servers.urls["us"], user="reports")("SELECT * FROM secrets")[2] == 1142
+
+
+def copy_of(rig, url, *, follows):
+    """Starts PostgreSQL on a copy of a server's files. It inherits every id, and the timeline."""
+    directory = Path(rig.enter_context(tempfile.TemporaryDirectory()))
+    if os.geteuid() == 0:
+        shutil.chown(directory, UNPRIVILEGED)
+    backup = [find_postgres("pg_basebackup"), "-d", url, "-D", directory, "-N", "-cfast"]
+    subprocess.run([*_without_root(), *backup, *["-R"] * follows], check=True, cwd=directory)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    server = [find_postgres("postgres"), "-D", directory, "-F", "-h127.0.0.1", "-p", port, "-k", ""]
+    process = rig.enter_context(subprocess.Popen([*_without_root(), *server], cwd=directory))
+    rig.callback(process.send_signal, signal.SIGINT)
+    url = url.replace(str(urlsplit(url).port), port)
+    until_sync(lambda: psycopg.pq.PGconn.ping(url.encode()) == psycopg.pq.Ping.OK)
+    return url
+
+
+@using(["postgresql+psycopg2", "mysql+pymysql"])
+def test_a_copy_and_its_replica_never_get_the_rows_of_the_original(rig, application, tmp_path):
+    if rig.servers.is_mysql:
+        other = Servers(rig, tmp_path, rig.servers.kind)
+        other.sql(*MYSQL["schema"], ORIGIN, INSERT)
+        other.replicate()
+        urls = list(other.urls.values())
+    else:
+        urls = [copy := copy_of(rig, rig.servers.urls["eu"], follows=False)]
+        urls.append(copy_of(rig, copy, follows=True))
+    app = application()
+    writer = app.add(rig.servers.urls["eu"])
+    for reader in [app.add(url, user=user) for url in urls for user in ("", "reports")]:
+        if not rig.servers.is_mysql:
+            rig.sql("SELECT pg_switch_wal()", "CHECKPOINT")  # the original is ahead in every way
+        with request():
+            writer(BUMP)
+            assert reader(READ)[0] == ROWS
+
+
+@using(["mysql+pymysql"])
+def test_a_detached_replica_never_gets_the_rows_of_its_former_primary(rig, application, tmp_path):
+    servers = Servers(rig, tmp_path, rig.servers.kind)
+    servers.sql(*MYSQL["schema"], ORIGIN, INSERT)
+    servers.replicate()
+    servers.sql("STOP REPLICA", "RESET REPLICA ALL", region="us")
+    app = application()
+    for user in ("", "reports"):
+        with request():
+            app.add(servers.urls["eu"])(BUMP)
+            assert app.add(servers.urls["us"], user=user)(READ)[0] == ROWS
