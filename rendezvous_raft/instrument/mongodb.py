@@ -308,7 +308,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             witness = self._witness(markers)
             if key not in writes.by_database:
                 notes = self._notes.get(witness.identity)
-                if notes is None or time.monotonic() >= notes.expires_s:
+                if notes is None or clock.monotonic() >= notes.expires_s:
                     self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
                     notes = self._notes[witness.identity] = await markers.read_notes()
                 origin = markers.origin(notes.ids).text

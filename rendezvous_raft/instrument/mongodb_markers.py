@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
 from dataclasses import dataclass, field
@@ -22,6 +21,7 @@ from rendezvous_raft.protocol.markers import (
     MONGODB_INDEX,
     MONGODB_WRITTEN_AT,
 )
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.origins import Origin
@@ -99,7 +99,7 @@ class Markers:
 
     async def read_notes(self) -> Notes:
         """Returns what a writer needs. The write itself reports a member that does not answer."""
-        notes = Notes(expires_s=time.monotonic() + NOTES_S)
+        notes = Notes(expires_s=clock.monotonic() + NOTES_S)
         with ignore(PyMongoError, KeyError):
             notes.ids = await self._notes()
             now = (await self._command({"hello": 1}))["localTime"]

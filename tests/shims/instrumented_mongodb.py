@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import time
 from contextlib import contextmanager
 from copy import deepcopy
@@ -291,6 +293,26 @@ class InstrumentationContract:
             patches.uninstrument()
             members.run(both.close())
         assert moved_reads()["posts"] == before + 1
+
+    @synchronous
+    @in_thread
+    def test_a_read_stays_on_its_secondary_while_the_primary_is_silent(self, servers, members):
+        rule = replace(POSTS, when_late="primary", on_timeout="proceed")
+        both = type(members.clients[0])(servers.address("eu"), readPreference="secondary")
+        pid = both.admin.command("serverStatus")["pid"]
+        patches, before = MongoDbInstrumentor([rule], standalone=True).instrument(), moved_reads()
+        try:
+            with members.paused(), use_session(new_request()):
+                both.blog.items.insert_one({"_id": 5})
+                os.kill(pid, signal.SIGSTOP)
+                try:
+                    assert [both.blog.items.find_one(5) for _ in range(3)] == [None] * 3
+                finally:
+                    os.kill(pid, signal.SIGCONT)
+        finally:
+            patches.uninstrument()
+            both.close()
+        assert moved_reads() == before
 
     @synchronous
     @in_thread
