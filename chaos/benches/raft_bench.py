@@ -81,6 +81,7 @@ class BenchDisk:
     """The membership at the base; empty in a new directory."""
     is_member: bool = False
     """Whether the directory holds the seat of its member."""
+    commit_index: int = 0
 
     def copy(self) -> BenchDisk:
         """Returns an independent copy."""
@@ -142,6 +143,7 @@ class BenchStore:
             base_term=disk.base[1],
             entries=list(disk.entries),
             snapshot=None,
+            commit_index=disk.commit_index,
         )
 
     def after_crash(self) -> BenchStore:
@@ -174,6 +176,10 @@ class BenchStore:
         self._cached.term, self._cached.voted_for = term, voted_for
         self.term_position = self.position + 1
         self._mutated()
+
+    def store_commit_index(self, index: int) -> None:
+        """See `DurableLog.store_commit_index`."""
+        self._cached.commit_index = self._durable.commit_index = index
 
     def restart_at(self, index: int, term: int, membership: Membership) -> None:
         """Starts an empty log after a snapshot."""
@@ -308,6 +314,7 @@ class BenchMember:
         self.raft.tick()
         make_due_change(self.raft)
         committed = self.raft.advance_commit()
+        self.log.store_commit_index(self.raft.commit_index)
         while self.raft.last_applied < self.raft.commit_index:
             index = self.raft.last_applied + 1
             payload = self.log.payload_at(index)
@@ -436,6 +443,10 @@ class BenchMember:
     def needless_election(self) -> None:
         """See `Host`."""
         self.needless_elections += 1
+
+    def diverged(self, reason: str) -> None:
+        """See `Host`."""
+        self.halt(reason)
 
     def halt(self, reason: str) -> None:
         """See `Host`."""

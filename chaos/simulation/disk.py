@@ -109,7 +109,7 @@ class Disk:
         self.directory = directory
         self._scheduler = scheduler
         self._rng = rng
-        self._speed = speed
+        self.speed = speed
         self._wrote = wrote
         self._calls: deque[_Call] = deque()
         self._files: ProcessFiles | None = None
@@ -216,7 +216,7 @@ class Disk:
         call = self._calls[0]
         if call.early:
             call.take_effect()
-        end_s = max(self._scheduler.now_s, self.stalled_until_s) + self._speed.draw_s(self._rng)
+        end_s = max(self._scheduler.now_s, self.stalled_until_s) + self.speed.draw_s(self._rng)
         self._scheduler.at(end_s, self._end, call, owner=call.loop)
 
     def _end(self, call: _Call) -> None:

@@ -96,6 +96,8 @@ class Faults:
         for host in self._hosts:
             process = host.process
             if process is not None and process.halted is not None and not process.loop.stopped:
+                if process.engine.status().diverged:
+                    continue  # only an operator can help
                 host.halts += 1
                 self._trace.note(host.name, "halted", process.halted.encode())
                 self._kill(host, power=self._rng.random() < 0.3)

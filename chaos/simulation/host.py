@@ -74,6 +74,7 @@ T = TypeVar("T")
 CLUSTER = "simulated"
 BOOT_RETRY_S = 1.0
 """Time after which a process that found the disk full is started again."""
+NEWER_FIELDS = ("lineage", "unheard", "checked", "digest")
 SaidT = TypeVar("SaidT", Greeting, ClusterStatus)
 LIMITS = NodeLimits(pulse_interval_ms=5_000)
 """Pulses are empty entries. The simulation sends fewer of them than the default."""
@@ -162,7 +163,13 @@ class _Links(TcpLinks):
 
     def _deliver(self, node: NodeName, message: dict[str, Any]) -> None:
         self.on_send(node, message)
-        super()._deliver(node, message)
+        super()._deliver(node, self._as_known(message))
+
+    def _as_known(self, message: dict[str, Any]) -> dict[str, Any]:
+        """Returns a message without the fields that an old member neither sends nor reads."""
+        if not self.old_version:
+            return message
+        return {name: value for name, value in message.items() if name not in NEWER_FIELDS}
 
     def _welcome(self, inbound: Inbound, caller: Greeting) -> None:
         end = inbound._transport  # noqa: SLF001 (the simulator inspects the links)
@@ -173,7 +180,7 @@ class _Links(TcpLinks):
 
     def received(self, sender: str, message: dict[str, Any]) -> None:
         self.on_receive(self._machines[sender], message)
-        super().received(sender, message)
+        super().received(sender, self._as_known(message))
 
 
 @dataclass(slots=True)
@@ -467,6 +474,8 @@ class Host:
         env, log = self._env, process.raft.log
         env.judge.founded(self.record, log.membership)
         self._intercept_restores(process.engine)
+        if self.old_version:
+            _without_comparisons(process)
         term, voted_for, base = log.term, log.voted_for, log.base_index
         terms = [term for _, _, term in log.entries_from(base + 1)]
         env.judge.booted(
@@ -703,6 +712,8 @@ class Host:
             self._became_member(process)
         self._report_commits()
         raft, record, env = process.raft, self.record, self._env
+        if process.halted is not None:
+            env.judge.halted(record, process.engine.status().diverged)
         if not raft.is_leader:
             return
         if record.led_term != raft.term:
@@ -712,6 +723,17 @@ class Host:
             record.believed.clear()
         matches = {peer: progress.match_index for peer, progress in raft.progress.items()}
         env.judge.believes(record, raft.term, matches, raft.log)
+
+
+def _without_comparisons(process: Process) -> None:
+    """Makes a process write what older releases write: no notes, lineage or commit index."""
+    raft, engine = process.raft, cast("Any", process.engine)
+    raft._state._SyncObj__raftLog._no_op = b""  # noqa: SLF001 (a stand-in for an old member)
+    engine._checks.look = lambda: None  # noqa: SLF001
+    raft.log.store_commit_index = lambda _index: None
+    store = engine._store  # noqa: SLF001
+    save = store.save_snapshot
+    store.save_snapshot = lambda *arguments: save(*arguments[:-1])
 
 
 def _as_old(said: SaidT, version: int) -> SaidT:

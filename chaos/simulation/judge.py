@@ -92,6 +92,8 @@ class Judge:
     """Commands of which a client knows for certain that they have no effect."""
     withdrawn: set[str] = field(default_factory=set)
     """Branches whose part of a `RegisterMany` was given up before the command was sent."""
+    only: tuple[str, ...] = ()
+    """The invariants that still count after an accident that Raft cannot survive. Empty: all."""
     _written: dict[tuple[int, int], bytes] = field(default_factory=dict)
     _leaders: dict[int, NodeRecord] = field(default_factory=dict)
     _digests: dict[int, str] = field(default_factory=dict)
@@ -101,7 +103,8 @@ class Judge:
 
     def report(self, invariant: str, what: str) -> None:
         """Records a violation."""
-        self.violations.append(Violation(self.now_s, invariant, what))
+        if not self.only or invariant in self.only:
+            self.violations.append(Violation(self.now_s, invariant, what))
 
     def check(self, invariant: str, holds: object, what: str, *, meaningful: bool = True) -> None:
         """Counts a check of an invariant and records a violation if it does not hold."""
@@ -436,6 +439,8 @@ class Judge:
         self, node: NodeRecord, index: int, answers: list[Applied], machine: StateMachine
     ) -> None:
         """Checks an entry that a node applied."""
+        if self.only:
+            return  # `log` has one history, and the node may have another
         self.check(
             "entries are applied once, in order",
             index > node.applied and all(map(self._is_empty, range(node.applied + 1, index))),
@@ -495,6 +500,10 @@ class Judge:
             f"{node.name} has a different state at entry {index}",
             meaningful=first is not found,
         )
+
+    def halted(self, node: NodeRecord, diverged: str | None) -> None:
+        """Checks why a node has halted. The other invariants say that there is one history."""
+        self.check("no member raises a false alarm", diverged is None, f"{node.name}: {diverged}")
 
     # Clients
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 import hashlib
 import itertools
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from rendezvous_raft.core import results as r
 from rendezvous_raft.core.commands import KEYED_ID_BYTES, NewBranch, Scope
@@ -28,7 +28,13 @@ from rendezvous_raft.core.model import (
     State,
     WaitLease,
 )
-from rendezvous_raft.core.packing import Packed, branch_ids_of, plain_numbers_of, templates_of
+from rendezvous_raft.core.packing import (
+    Packed,
+    branch_ids_of,
+    plain_numbers_of,
+    templates_of,
+    unpack,
+)
 from rendezvous_raft.core.past import Expiry, IdRange, Past
 from rendezvous_raft.core.results import CloseOutcome, Result
 from rendezvous_raft.core.shards import Retired, Sharding, shard_fields, shard_from
@@ -40,6 +46,7 @@ FORMAT_VERSION = 1
 ROW_LENGTH = 1_000
 """The most ids or branches in one row."""
 
+_T = TypeVar("_T")
 _KINDS = {kind.value: kind for kind in BranchKind}
 
 Row = list[object]
@@ -50,19 +57,11 @@ class SnapshotError(ValueError):
     """The rows are damaged or incomplete, or this version cannot read them."""
 
 
-class Capture:
-    """Captures the current state, and turns it into rows while the state machine continues.
-
-    Requests are most of the state, so they are not copied. Before the machine changes a request, it
-    calls the capture, which then keeps what will change. That costs the same for a large request as
-    for a small one. Everything else is copied at the beginning, which takes less than a microsecond
-    per request. Call `close` when no more rows are needed. Several captures can be open at the same
-    time.
-    """
+class _Watch:
+    """Keeps what requests were before the machine changes them, until it is closed."""
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
-        self._parts = _Parts(machine.state)
         # The key is the sequence, because an id can be used again once its tombstone is gone.
         self._before: dict[int, _Before] = {}
         machine.watchers.append(self._preserve)
@@ -77,6 +76,26 @@ class Capture:
         elif before.dependants is None:
             before.dependants = _dependant_fields(request)
 
+    def close(self) -> None:
+        """Ends the capture. Calling it again does nothing."""
+        if self._preserve in self._machine.watchers:
+            self._machine.watchers.remove(self._preserve)
+
+
+class Capture(_Watch):
+    """Captures the current state, and turns it into rows while the state machine continues.
+
+    Requests are most of the state, so they are not copied. Before the machine changes a request, it
+    calls the capture, which then keeps what will change. That costs the same for a large request as
+    for a small one. Everything else is copied at the beginning, which takes less than a microsecond
+    per request. Call `close` when no more rows are needed. Several captures can be open at the same
+    time.
+    """
+
+    def __init__(self, machine: StateMachine) -> None:
+        super().__init__(machine)
+        self._parts = _Parts(machine.state)
+
     def rows(self) -> Iterator[Row]:
         """Yields all rows of the captured state. Pause between rows as needed."""
         return _framed(self._parts, self._before)
@@ -90,10 +109,49 @@ class Capture:
         """Yields the rows between head and end, for a `Digest`."""
         return _content(self._parts, self._before)
 
-    def close(self) -> None:
-        """Ends the capture. Calling it again does nothing."""
-        if self._preserve in self._machine.watchers:
-            self._machine.watchers.remove(self._preserve)
+
+class PartCapture(_Watch):
+    """Captures the counters, and one of several equal shares of each collection of the state.
+
+    Members compare these rows. Results of commands and tombstones are left out: members that loaded
+    snapshots of older releases have the same ones with other times, or on other pages.
+    """
+
+    def __init__(self, machine: StateMachine, part: int, parts: int) -> None:
+        super().__init__(machine)
+        state = machine.state
+
+        def share(whole: Collection[_T]) -> list[_T]:
+            start, end = len(whole) * part // parts, len(whole) * (part + 1) // parts
+            return list(itertools.islice(whole, start, end))
+
+        orders = state.settled_order, state.open_order, state.overdue_order
+        self._orders = [[(key, order[key]) for key in share(order)] for order in orders]
+        past = _PastParts(state.past).rows() if state.past else ()
+        self._others: Iterator[Row] = itertools.chain(
+            [
+                ["head", state.revision, state.time_ms, state.version, *map(len, orders)],
+                ["counters", state.request_sequence, state.branch_sequence],
+                *map(_lease_row, share(state.leases.values())),
+                *map(_member_row, share(state.group_members.values())),
+                *(["announced", key, *names] for key, names in state.announced.items() if names),
+                *(_sharding_rows(state.sharding) if state.sharding else ()),
+            ],
+            (["number", *item] for item in share(state.numbers.items())),
+            (["look-up", key, *found] for key, found in share(state.look_ups.items())),
+            itertools.islice((row for row in past if row[0] != "unjudged"), part, None, parts),
+        )
+
+    def rows(self) -> Iterator[Row]:
+        """Yields the rows, once. A request's rows begin with its place, which decides expiry."""
+        yield from self._others
+        for number, order in enumerate(self._orders):
+            for place, (request_id, stored) in enumerate(order):
+                if isinstance(stored, tuple) and (row := _packed_row(request_id, stored)):
+                    yield [number, place, *row]
+                    continue
+                request = unpack(request_id, stored) if isinstance(stored, tuple) else stored
+                yield from ([number, place, *row] for row in _request_rows(request, self._before))
 
 
 @dataclass(slots=True, eq=False)

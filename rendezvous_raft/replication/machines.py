@@ -86,6 +86,9 @@ class MachineKind(ABC, Generic[MachineT, CommandT, ResultT]):
     """Files and greetings carry it. A directory or peer of another kind is refused."""
     command_version = 1
     """The highest version of commands that this software can apply."""
+    check_version = 1
+    """Members compare their states only if this is equal. Increase it whenever `capture_part` can
+    yield other rows than an earlier release does after the same log."""
 
     @abstractmethod
     def empty(self) -> MachineT:
@@ -117,6 +120,20 @@ class MachineKind(ABC, Generic[MachineT, CommandT, ResultT]):
     @abstractmethod
     def loading(self) -> Loading[MachineT]:
         """Begins to read a snapshot. Offline tools call it too, so it changes no running state."""
+
+    def count_parts(self, machine: MachineT, /) -> int:
+        """Returns in how many parts the members compare this state."""
+        del machine
+        return 1
+
+    def capture_part(self, machine: MachineT, part: int, parts: int, /) -> Capture:
+        """Captures one of so many parts of the state, to compare it with other members.
+
+        All members must yield the same rows, in any order, whether they loaded a snapshot or
+        applied the whole log. A member that yields other rows stops serving.
+        """
+        del part, parts
+        return self.capture(machine)
 
     def load(self, rows: Iterable[Row]) -> MachineT:
         """Returns the machine for all rows of a snapshot. Raises `ValueError`."""

@@ -12,6 +12,9 @@ from rendezvous_raft.core.results import Applied
 from rendezvous_raft.replication import codec
 from rendezvous_raft.replication.machines import METADATA_STORE, MachineKind, Row, Summary
 
+PART_BYTES = 16 * 1024 * 1024
+"""The estimated memory of the requests that members compare at a time: about 10,000 small ones."""
+
 
 @dataclass(frozen=True, slots=True)
 class RequestReport:
@@ -45,6 +48,14 @@ class MetadataStore(MachineKind[StateMachine, Command, Applied]):
     def capture(self, machine: StateMachine) -> snapshot.Capture:
         """Captures the state without copying its requests."""
         return snapshot.Capture(machine)
+
+    def count_parts(self, machine: StateMachine) -> int:
+        """Returns the number of parts of about `PART_BYTES`."""
+        return machine.state.bytes_of_requests // PART_BYTES + 1
+
+    def capture_part(self, machine: StateMachine, part: int, parts: int) -> snapshot.PartCapture:
+        """Captures a part without copying the others."""
+        return snapshot.PartCapture(machine, part, parts)
 
     def loading(self) -> snapshot.Loading:
         """Begins to read a snapshot, and to verify its digest."""

@@ -244,7 +244,9 @@ def test_f8_a_leader_that_contradicts_what_is_committed_halts_its_follower(
     bench: RaftBench,
 ) -> None:
     bench.deliver(append("c", "b", 2, (4, 1), b"other", commit=5))
-    assert bench["b"].halted == "the leader's log contradicts the committed entry 5"
+    assert bench["b"].halted == (
+        "the leader c has another history: its log contradicts the committed entry 5"
+    )
     assert bench["b"].entries() == LOG
 
 

@@ -87,11 +87,13 @@ from rendezvous_raft.replication.raft.rules.raft import (
     Message,
     Raft,
 )
+from rendezvous_raft.replication.raft.slow_disk import SlowDisk
 from rendezvous_raft.replication.raft.snapshot_transfer import (
     DEFAULT_POLICY,
     SnapshotPolicy,
     Snapshots,
 )
+from rendezvous_raft.replication.raft.state_checks import StateChecks
 from rendezvous_raft.replication.raft.status import (
     Condition,
     cluster_status,
@@ -155,6 +157,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     # Parts that exist while this directory holds a seat
     _raft: Raft
     _turns: Turns
+    _checks: StateChecks
+    _slow_disk: SlowDisk
     _gatekeeper: Gatekeeper
     _epoch_due_s: float
     _first_addresses: dict[NodeName, str]
@@ -251,9 +255,11 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     def last_turn_s(self) -> float:
         """When the last turn began, in monotonic seconds; for liveness checks.
 
-        A node without a seat takes no turns, so it returns the present.
+        A node that has no seat, or has diverged, takes no turns. A restart would not help it, so it
+        returns the present.
         """
-        return self._turns.last_s if self._running else self._clock.monotonic_s()
+        takes_turns = self._running and self._condition.diverged is None
+        return self._turns.last_s if takes_turns else self._clock.monotonic_s()
 
     @property
     def cut_off(self) -> str | None:
@@ -289,7 +295,12 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             birth=Birth(new_directory_number(self._rng), founding=not self._joining),
         )
         self._snapshots = Snapshots(
-            self._store, self._replica, self._clock, self._observer, self._snapshot_policy
+            self._store,
+            self._replica,
+            self._clock,
+            self._observer,
+            self._snapshot_policy,
+            self._condition,
         )
         try:
             self._journal = self._restore()
@@ -399,13 +410,18 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             clock=self._clock.monotonic_s,
             rng=self._rng,
             host=self,
+            run=self._run,
         )
         self._raft.addresses[self._self.name] = self._own_addresses()
         self._snapshots.attach(journal, self._raft, self._reads.applied, self._links.refuse)
+        interval_s = self._snapshot_policy.check_interval_s
+        self._checks = StateChecks(self._raft, self._replica, self._condition, interval_s)
+        self._slow_disk = SlowDisk(self._raft, self._transfer, self._condition)
         self._turns = Turns(
             raft=self._raft,
             store=self._store,
             apply=lambda payload: self._replica.apply_entry(payload, self._commits),
+            apply_other=self._checks.applied,
             applied=self._reads.applied,
             idle=self._idle,
             slice_s=self._limits.apply_slice_ms_max / 1000,
@@ -427,8 +443,16 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             lost_seat=self.lost_seat,
             call=self._links.greet_again,
         )
+        if self._store.metadata.diverged:
+            self.diverged(self._store.metadata.diverged)
+            return
         self._links.greet_with(self._gatekeeper)
         self._turns.take()
+
+    def _stop_turns(self) -> None:
+        self._turns.stop()
+        self._checks.stop()
+        self._slow_disk.stop()
 
     async def close(self) -> None:
         """See `Replicator.close`."""
@@ -442,7 +466,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             return
         self._is_open = self._running = False
         if self._founding is None:
-            self._turns.stop()
+            self._stop_turns()
         if self._preference is not None:
             self._preference.stop()
         await self._links.close()
@@ -706,7 +730,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
 
     def _on_message(self, peer: NodeName, message: Message) -> None:
         """Passes a message to the Raft rules. Raises `FrameError` if it is refused."""
-        if message["type"] == "forward":
+        if message["type"] == "forward" and self._raft.is_leader and peer in self._raft.peers:
             # Every node halts at an entry that it cannot decode, and again after each restart.
             try:
                 read_entry(message["payload"], self._kind.decode_command)
@@ -774,6 +798,9 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
     def _idle(self) -> None:
         """Does what is not urgent, at the end of each turn."""
         self._snapshots.take_if_due()
+        self._snapshots.verify_if_due()
+        self._checks.look()
+        self._slow_disk.look()
         self._gatekeeper.review_unseated(self._links.refuse)
         if self._preference is not None:
             self._preference.look(self._raft, self._transfer)
@@ -815,12 +842,29 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
 
     def halt(self, reason: str) -> None:
         """Stops the node for good: it sends no more votes, answers or proposals."""
+        if self._condition.halted is None:
+            self._links.silence()
+            self._stop_serving(reason)
+
+    def diverged(self, reason: str) -> None:
+        """Halts the node, also after a restart. It keeps its files, and tells other members why."""
         if self._condition.halted is not None:
             return
+        self._store.amend(diverged=reason)
+        self._condition.diverged = told = f"{self._self.name} has diverged: {reason}"
+        # This greeting names no directories, so no member gives up its seat because of it.
+        own = Greeting(self._self.name, self._self.raft_address, identity=self.identity)
+        self._links.withdraw(own, told)
+        self._raft.withdraw()
+        self._stop_serving(
+            f"{told}; its files are kept; run `rendezvous server rejoin` to continue with the"
+            " cluster's data, or `rendezvous cluster recover` to continue with this member's"
+        )
+
+    def _stop_serving(self, reason: str) -> None:
         self._condition.halted = reason
         if self._running:
-            self._turns.stop()
-        self._links.silence()
+            self._stop_turns()
         self._commits.fail_all(
             errors.NotReady(f"the node has halted: {reason}"),
             errors.OutcomeUnknown(f"the node has halted: {reason}"),
@@ -866,7 +910,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             return
         self._condition.lost_seat = reason
         self._running = False
-        self._turns.stop()
+        self._stop_turns()
         self._links.silence()
         self._store.amend(
             birth=Birth(new_directory_number(self._rng), founding=False), is_member=False
@@ -914,8 +958,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         asyncio.get_running_loop().call_later(REFUSED_PAUSE_S, self._commits.wake)
 
     def newest_snapshot(self) -> SnapshotFile | None:
-        """Returns the newest snapshot, if there is one."""
-        return self._snapshots.newest
+        """Returns the newest snapshot, if there is one that is not known to be damaged."""
+        return self._snapshots.newest_sound
 
     def snapshot_chunk(self, snapshot: SnapshotFile, offset: int) -> Message | None:
         """Returns a chunk of a snapshot as message fields, or None if the file is gone."""

@@ -2,6 +2,9 @@
 
 A snapshot replaces the log before it. A follower that needs older entries receives the file in
 chunks, and then replaces its own state and log with it.
+
+A member reads its newest snapshot again periodically, and whenever it begins to send one. It
+replaces a damaged file by a new snapshot of the state in memory.
 """
 
 from __future__ import annotations
@@ -30,12 +33,13 @@ from rendezvous_raft.replication.raft.log.payloads import membership_in_row
 from rendezvous_raft.replication.raft.log.snapshots import (
     SnapshotDamaged,
     SnapshotFile,
-    SnapshotGone,
     SnapshotInstall,
     check_commands,
 )
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.raft import Message, Raft
+from rendezvous_raft.replication.raft.status import Condition
+from rendezvous_raft.replication.raft.turns import halt_on_error
 from rendezvous_raft.replication.replica import Replica
 from rendezvous_raft.types import NodeName
 
@@ -43,6 +47,8 @@ RETRY_S = 10.0
 """How long a member waits after a snapshot that it could not write."""
 READ_RETRY_S = 1.0
 """How long it waits after a received snapshot that it could not open."""
+VERIFY_PAUSE_S = 0.02
+"""The pause after each chunk of a periodic verification, which limits it to 3 MB per second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +72,10 @@ class SnapshotPolicy:
     older snapshot, or the entries after it."""
     rows_at_once: int = ROWS_AT_ONCE
     """How many rows of the state are encoded, or read back, before other callbacks get the loop."""
+    verify_interval_s: float = 60.0
+    """The pause between two verifications of the newest snapshot."""
+    check_interval_s: float = 15.0
+    """The pause between two comparisons of the members' states (`state_checks.py`)."""
 
 
 DEFAULT_POLICY = SnapshotPolicy()
@@ -89,6 +99,7 @@ class Snapshots:
         clock: Clock,
         observer: EngineObserver,
         policy: SnapshotPolicy,
+        condition: Condition,
     ) -> None:
         self.newest: SnapshotFile | None = None
         self._policy = policy
@@ -110,6 +121,14 @@ class Snapshots:
         self._source: _Source | None = None
         self._install_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
+        self._condition = condition
+        condition.damaged_snapshot = None  # opening the directory has verified it
+        self._damaged: SnapshotFile | None = None
+        """A damaged file that has not been replaced yet."""
+        self._suspects: dict[SnapshotFile, None] = {}
+        """Files to verify at once, because followers need them."""
+        self._verifying: asyncio.Task[None] | None = None
+        self._verify_at_s = clock.monotonic_s() + policy.verify_interval_s
 
     def attach(
         self,
@@ -135,7 +154,7 @@ class Snapshots:
     async def close(self) -> None:
         """Waits until nothing is written any more."""
         self._closing.set()
-        tasks = [task for task in (self._taking, self._install_task) if task is not None]
+        tasks = [task for task in (self._taking, self._install_task, self._verifying) if task]
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # Loading
@@ -168,13 +187,15 @@ class Snapshots:
     # Taking
 
     def take_if_due(self) -> None:
-        """Starts to take a snapshot if the log has grown long."""
+        """Starts to take a snapshot if the log has grown long, or a file is damaged."""
         if not self._is_due() or self._retry_at_s > self._clock.monotonic_s():
             return
         if self._taking is None or self._taking.done():
             self._taking = asyncio.get_running_loop().create_task(self._take_or_retry_later())
 
     def _is_due(self) -> bool:
+        if self._damaged is not None:
+            return not self._raft.installing
         covered, size = (self.newest.index, self.newest.size_bytes) if self.newest else (1, 0)
         entries = self._raft.last_applied - covered
         log_bytes = self._journal.bytes_added - self._bytes_covered
@@ -209,16 +230,18 @@ class Snapshots:
             revision, term = machine.revision, self._journal.term_at(index)
             if term is None:
                 raise errors.Unavailable("nothing has been applied yet; no snapshot was taken")
-            if self.newest is not None and self.newest.index >= index:
-                return SnapshotInfo(revision, self.newest.index, self.newest.size_bytes)
-            membership = self._journal.membership_at(index)
+            if (sound := self.newest_sound) is not None and sound.index >= index:
+                await self._discard_damaged()
+                return SnapshotInfo(revision, sound.index, sound.size_bytes)
+            membership, lineage = self._journal.membership_at(index), self._journal.lineage(index)
             encoded = encode_state(self._kind, machine, membership, self._policy.rows_at_once)
             chunks = [chunk async for chunk in encoded]
             in_transfer = self._raft.snapshots_in_transfer()
-            file = await self._store.save_snapshot(index, term, chunks, in_transfer)
-            if self.newest is None or file.index > self.newest.index:
+            file = await self._store.save_snapshot(index, term, chunks, in_transfer, lineage)
+            if self.newest is None or file.index >= self.newest.index:
                 self.newest, self._bytes_covered = file, log_bytes
             self._trim_log_before(index)
+            await self._discard_damaged()
             seconds = self._clock.monotonic_s() - started_s
             self._observer.snapshot_done(seconds, file.size_bytes)
             return SnapshotInfo(revision, index, file.size_bytes)
@@ -246,13 +269,61 @@ class Snapshots:
         if first > journal.base_index:
             journal.drop_before(first)
 
+    # Damage
+
+    @property
+    def newest_sound(self) -> SnapshotFile | None:
+        """The newest snapshot, unless it is known to be damaged."""
+        return None if self.newest is self._damaged else self.newest
+
+    def verify_if_due(self) -> None:
+        """Starts to read a snapshot that a follower needs, or that was not read for a while."""
+        if self._verifying is not None or self._damaged is not None:
+            return
+        if self._suspects or self._clock.monotonic_s() >= self._verify_at_s:
+            file = next(iter(self._suspects), self.newest)
+            if file is not None:
+                self._verifying = asyncio.get_running_loop().create_task(self._verify(file))
+
+    async def _verify(self, file: SnapshotFile) -> None:
+        with halt_on_error(self._raft.host.halt):
+            problem = await self._store.find_damage(file, self._pause_verifying)
+            if problem is not None:
+                self._damaged = self.newest if file == self.newest else file
+                self._condition.damaged_snapshot = problem
+                self._condition.damaged_snapshots += 1
+                self._raft.abandon_snapshot(file)
+                self._raft.host.wake()
+        self._suspects.pop(file, None)
+        self._verify_at_s = self._clock.monotonic_s() + self._policy.verify_interval_s
+        self._verifying = None
+
+    async def _pause_verifying(self) -> bool:
+        if not self._suspects:
+            await asyncio.sleep(VERIFY_PAUSE_S)
+        return not self._closing.is_set()
+
+    async def _discard_damaged(self) -> None:
+        """Removes the damaged file once there is a sound one."""
+        if self._damaged is not None and self.newest_sound is not None:
+            damaged, self._damaged = self._damaged, None
+            self._condition.damaged_snapshot = None
+            await self._store.discard_snapshot(damaged)
+
     # Sending
 
     def chunk(self, file: SnapshotFile, offset: int) -> Message | None:
         """Returns a chunk of a snapshot as message fields, or None if it cannot be read now."""
         try:
             data = self._store.read_snapshot_chunk(file, offset, self._policy.chunk_bytes)
-        except (SnapshotGone, DiskFull):
+        except DiskFull:
+            return None
+        except OSError:
+            data = b""  # the verification finds out whether the file is obsolete or damaged
+        if not offset or not data:
+            # A follower that has received a damaged file asks for the first chunk again.
+            self._suspects[file] = None
+        if not data:
             return None
         return {
             "index": file.index,
@@ -365,6 +436,7 @@ class Snapshots:
         """
         chunks, loading = self._store.load_in_chunks(file), self._kind.loading()
         try:
+            lineage = self._store.lineage_of(file)
             first = next(chunks, [])
         except DiskFull:
             return False
@@ -374,7 +446,7 @@ class Snapshots:
                 loading.add(row)
             await rest()
         self.replace_state(file, loading.finish())
-        self._journal.restart_at(file.index, file.term, membership)
+        self._journal.restart_at(file.index, file.term, membership, lineage)
         self._bytes_covered = self._journal.bytes_added
         self._raft.installing = False
         self._raft.commit_index = self._raft.last_applied = file.index

@@ -27,6 +27,12 @@ class Condition:
     """Why its data directory had to give up the member's seat."""
     needless_elections: int = 0
     """Elections that this node started although its leader was reachable."""
+    diverged: str | None = None
+    """This field and the following ones are those of `ClusterStatus`."""
+    damaged_snapshot: str | None = None
+    damaged_snapshots: int = 0
+    slow_disk_handovers: int = 0
+    state_checks: int = 0
 
 
 def cluster_status(
@@ -77,6 +83,11 @@ def cluster_status(
         preferred_leader_notes=preference.notes if preference else (),
         unstored_start=None if links is None else links.unstored_start(),
         cut_off=cut_off,
+        diverged=condition.diverged,
+        damaged_snapshot=condition.damaged_snapshot,
+        damaged_snapshots=condition.damaged_snapshots,
+        slow_disk_handovers=condition.slow_disk_handovers,
+        state_checks=condition.state_checks,
         pending_sync_s=round(pending_sync_s, 3),
     )
 
@@ -119,6 +130,7 @@ def _member_status(
         raft_address=other.raft_address,
         problem=problem,
         silent_s=silent_s,
+        diverged=None if links is None else links.divergence_of(other.name),
     )
 
 

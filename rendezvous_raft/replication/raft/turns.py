@@ -50,6 +50,7 @@ class Turns:
         raft: the member.
         store: its log on disk.
         apply: applies the payload of an entry and returns how many commands it contained.
+        apply_other: gets the index and the payload of each entry without commands.
         applied: is called after each slice of applied entries.
         idle: is called at the end of each turn, for work that is not urgent.
         slice_s: how long a turn may apply entries before other callbacks get the loop.
@@ -63,6 +64,7 @@ class Turns:
         raft: Raft,
         store: DurableLog,
         apply: Callable[[bytes], int],
+        apply_other: Callable[[int, bytes], None],
         applied: Callable[[], None],
         idle: Callable[[], None],
         slice_s: float,
@@ -74,6 +76,7 @@ class Turns:
         self._raft = raft
         self._store = store
         self._apply = apply
+        self._apply_other = apply_other
         self._applied = applied
         self._idle = idle
         self._slice_s = slice_s
@@ -122,6 +125,7 @@ class Turns:
             make_due_change(raft)
             if raft.advance_commit():
                 self._send_commit_index_soon()
+            raft.log.store_commit_index(raft.commit_index)
             if self._apply_slice():
                 self.wake()
             if raft.is_leader:
@@ -194,6 +198,10 @@ class Turns:
                     commands += self._apply(payload[1:])
                 except CodecError as error:
                     raft.host.halt(str(error))
+                    return False
+            else:
+                self._apply_other(raft.last_applied + 1, payload)
+                if self._stopped:
                     return False
             raft.last_applied += 1
         self._observer.applied(commands, self._clock.monotonic_s() - started_s)

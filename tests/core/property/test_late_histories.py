@@ -43,3 +43,31 @@ def test_the_machine_remembers_what_the_model_does(seed, upgrade_at, unpacked_ma
                 captured = list(snapshot.rows(state))
                 machine = snapshot.load(msgpack.unpackb(msgpack.packb(captured)))
                 capture = snapshot.Capture(machine)
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+def test_members_capture_equal_parts_however_they_got_their_state(seed, parts, monkeypatch):
+    """One member reads its parts late. The other one loaded a snapshot, and packs less."""
+    rng = random.Random(seed)
+    for _ in range(15):
+        machine, captures, expected = StateMachine(), [], []
+        for step in range(70):
+            monkeypatch.setattr("rendezvous_raft.core.model.UNPACKED_MAX", 1)
+            line = draw_line(rng, is_upgraded=step > 15)
+            if step == 15:
+                line = f"begin-past cluster=c started={AT_MS - 60} lifetime=10 at={AT_MS - 60}"
+            machine.apply(command_of(line, b"%d" % step, ""))
+            if step % 10 == 9:
+                monkeypatch.setattr("rendezvous_raft.core.model.UNPACKED_MAX", 100)
+                other = snapshot.load(
+                    msgpack.unpackb(msgpack.packb([*snapshot.rows(machine.state)]))
+                )
+                captures += [snapshot.PartCapture(machine, n, parts) for n in range(parts)]
+                rows = [
+                    r for n in range(parts) for r in snapshot.PartCapture(other, n, parts).rows()
+                ]
+                assert sorted(r[3] for r in rows if r[2:3] == ["request"]) == sorted(
+                    other.state.requests
+                )
+                expected += map(msgpack.packb, rows)
+        assert [msgpack.packb(row) for one in captures for row in one.rows()] == expected

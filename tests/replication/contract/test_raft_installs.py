@@ -26,6 +26,7 @@ from rendezvous_raft.replication.raft.log.snapshots import SnapshotDamaged
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY, Snapshots
+from rendezvous_raft.replication.raft.status import Condition
 from rendezvous_raft.replication.replica import Replica
 from rendezvous_raft.replication.store import STORE
 from rendezvous_raft.types import NodeName, Region
@@ -90,11 +91,12 @@ class Bench:
         store = SimpleNamespace(
             begin_install=self._begin,
             load_in_chunks=_in_chunks,
+            lineage_of=lambda _file: (),
             received_snapshot=lambda _index: self.here,
             resume_install=self._resume,
         )
         log = SimpleNamespace(
-            restart_at=lambda index, term, membership: self.restarted.append(
+            restart_at=lambda index, term, membership, _lineage: self.restarted.append(
                 (index, term, membership)
             ),
             term_at=self.terms.get,
@@ -107,6 +109,7 @@ class Bench:
             CLOCK,
             SilentEngineObserver(),
             DEFAULT_POLICY,
+            Condition(),
         )
         self.snapshots.attach(
             cast("Journal", log),

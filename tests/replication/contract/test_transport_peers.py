@@ -200,3 +200,8 @@ async def test_greetings_of_strangers_hurry_nobody(ports: dict[str, int]) -> Non
         assert (await stranger.hear())["type"] == "welcome"
         assert not link._hurry.is_set()
         stranger.writer.close()
+
+
+@on_both_loops
+async def test_a_peer_that_is_away_for_days_is_still_dialed(ports: dict[str, int]) -> None:
+    assert 1.0 <= member("a", ports, None, "b").links.reconnect_delay_s(100_000) <= 2.0

@@ -14,6 +14,7 @@ from planted_bugs import Kind, Plant
 
 from chaos.simulation import host
 from chaos.simulation.profile import Profile
+from chaos.simulation.two_histories import TwoHistories
 from chaos.simulation.world import World
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.founding import Founding
@@ -171,6 +172,16 @@ def a_log_may_go_back(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Raft, "_has_lost_acknowledged", lambda self, message: False)
 
 
+def two_histories_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
+    """After a start from an old disk, entries with the same index and term pass for equal."""
+    patch.setattr(Raft, "_contradiction", lambda self, message: None)
+
+
+def a_restart_forgets_what_was_committed(patch: pytest.MonkeyPatch) -> None:
+    """A returning member cuts the last copy of an acknowledged write."""
+    patch.setattr(Journal, "store_commit_index", lambda self, index: None)
+
+
 def every_directory_counts(patch: pytest.MonkeyPatch) -> None:
     """Messages count for a member although they come from another directory."""
     patch.setattr(Raft, "is_current_directory", lambda self, member: True)
@@ -207,6 +218,8 @@ IDENTITY_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (one_of_two_members_checks_its_callers, accidents("move_address"), range(10)),
     (an_empty_log_follows_the_settings, founding("relist", 0.1), range(30)),
     (a_recovered_cluster_keeps_its_identity, waiting, range(20)),
+    (two_histories_go_unnoticed, TwoHistories, range(16)),
+    (a_restart_forgets_what_was_committed, TwoHistories, range(16)),
 )
 """Each bug, the kind of simulation that shows it, and the seeds of which one must find it.
 

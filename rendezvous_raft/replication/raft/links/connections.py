@@ -285,6 +285,8 @@ class Inbound(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handles the greeting, then messages."""
+        if self._transport is None:
+            return  # the caller was refused, for example because of its certificate
         try:
             for message in self._reader.feed(data):
                 if self._transport is None:
@@ -293,6 +295,7 @@ class Inbound(asyncio.Protocol):
                     self._listener.received(self.sender, message)
                 elif self._is_noted:
                     self._listener.invited(message)
+                    self._reader.frame_bytes_max = 0  # nothing follows an invitation
                 elif self._has_greeted:
                     raise FrameError("the caller did not wait for the answer to its greeting")
                 else:

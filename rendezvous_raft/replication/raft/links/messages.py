@@ -8,13 +8,16 @@ Raft rules check what depends on their own state, such as the next plausible ter
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from typing import Any
 
 import msgpack
 
 from rendezvous_raft.protocol.consensus import PARKED_REPORTED_MAX
 from rendezvous_raft.protocol.limits import NODE_NAME_PATTERN
+from rendezvous_raft.replication.raft.log.lineage import (
+    read_lineage,
+)
 from rendezvous_raft.replication.raft.log.payloads import (
     MEMBERSHIP,
     MembershipError,
@@ -35,6 +38,10 @@ ADDRESS_LENGTH_MAX = 300
 """A host name in DNS has at most 253 characters."""
 ORIGIN_BYTES_MAX = 64
 """Bytes of the random id of a node's run; 8 so far."""
+VALUES_MAX = 2 * PARKED_REPORTED_MAX
+"""Values in all lists and maps of a frame. One byte can stand for an object of 60 bytes."""
+MEMBERSHIP_BYTES_MAX = 64 * 1024
+"""More than the largest membership needs."""
 _LENGTH_BYTES = 4
 
 
@@ -90,12 +97,31 @@ class FrameReader:
 
 def _decode(body: bytes) -> dict[str, Any]:
     try:
-        message = msgpack.unpackb(body, use_list=True, strict_map_key=True)
+        limits = _limits_of_values() if len(body) > VALUES_MAX else {}
+        message = msgpack.unpackb(body, use_list=True, strict_map_key=True, **limits)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise FrameError(f"not a message: {error}") from error
     if not isinstance(message, dict) or not isinstance(message.get("type"), str):
         raise FrameError("not a message: it must be a map with a type")
     return message
+
+
+def _limits_of_values() -> dict[str, Any]:
+    """Returns options that make msgpack give up a frame with too many values."""
+    left = VALUES_MAX
+
+    def count(values: Sized) -> Sized:
+        nonlocal left
+        left -= len(values) + 1
+        if left < 0:
+            raise ValueError(f"it has more than {VALUES_MAX} values")
+        return values
+
+    def refuse(code: int, _content: bytes) -> None:
+        raise ValueError(f"it has a value of the extension type {code}")
+
+    lengths = {"max_array_len": VALUES_MAX, "max_map_len": VALUES_MAX, "max_ext_len": 0}
+    return {"list_hook": count, "object_hook": count, "ext_hook": refuse, **lengths}
 
 
 # Names and addresses
@@ -171,14 +197,17 @@ _FIELDS: dict[str, dict[str, type]] = {
 }
 """The fields of each type of message, besides its `type` and the sender's `term`."""
 _NEWER_FIELDS: dict[str, dict[str, type]] = {
-    "append": {"match": int, "match_term": int, "unheard": bool},
+    "append": {"match": int, "match_term": int, "unheard": bool, "lineage": list},
+    "snapshot": {"lineage": list},
+    "pre_vote": {"lineage": list},
+    "vote": {"lineage": list},
     "join": {"address": str},
-    "append_reply": {"preference": int, "can_lead": bool},
+    "append_reply": {"preference": int, "can_lead": bool, "checked": int, "digest": int},
     "timeout_now": {"chosen": bool},
 }
 """Fields that a message may lack. Older versions do not send them."""
-_UNLIMITED = ("term", "read_id")
-"""The rules judge a term by their own. A read id only comes back."""
+_UNLIMITED = ("term", "read_id", "digest")
+"""The rules judge a term by their own. A read id only comes back. A digest has 64 bits."""
 _LENGTHS = {
     "origin": ORIGIN_BYTES_MAX,
     "payload": ENTRY_BYTES_MAX,
@@ -207,7 +236,7 @@ def check_message(message: dict[str, Any]) -> None:
     kind = message["type"]
     checks = _CHECKS.get(kind)
     if checks is None:
-        raise FrameError(f"unknown message type {kind!r}")
+        raise FrameError(f"unknown message type {kind!r:.100}")
     for name, type_, is_newer, is_log_term, is_unlimited in checks:
         value = message.get(name)
         # `type` and not `isinstance`, because a bool is an int to Python.
@@ -232,11 +261,13 @@ def _is_possible(name: str, value: Any) -> bool:
         return len(value) <= _LENGTHS[name]
     if name == "name":
         return is_node_name(value)
-    if type(value) is str and value:
-        try:
+    try:
+        if name == "lineage":
+            read_lineage(value)
+        elif type(value) is str and value:
             split_address(value)
-        except ValueError:
-            return False
+    except ValueError:
+        return False
     return True
 
 
@@ -252,6 +283,8 @@ def _check_append(message: dict[str, Any]) -> None:
             raise FrameError(f"an entry of term {entry_term} follows one of term {term}")
         term = entry_term
         if payload[:1] == MEMBERSHIP:
+            if len(payload) > MEMBERSHIP_BYTES_MAX:
+                raise FrameError(f"a membership has at most {MEMBERSHIP_BYTES_MAX} bytes")
             # The log would keep it, and the node could not start again.
             try:
                 decode_membership(payload[1:])

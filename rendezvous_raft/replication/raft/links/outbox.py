@@ -17,7 +17,16 @@ from rendezvous_raft.types import NodeName
 MESSAGES_HELD_MAX = 10_000
 """How many messages can wait for the disk. The outbox drops any more, as a network may do."""
 
-_STATES_ONLY_A_TERM = ("append", "commit", "snapshot", "forward", "read", "read_reply", "hurry")
+_STATES_ONLY_A_TERM = (
+    "append",
+    "commit",
+    "snapshot",
+    "forward",
+    "read",
+    "read_reply",
+    "hurry",
+    "timeout_now",
+)
 """Messages that say nothing about this node's log. All other types wait for the whole log, so a
 type that is missing here by mistake leaves too late, never too early."""
 

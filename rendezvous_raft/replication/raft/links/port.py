@@ -86,6 +86,14 @@ class Links(Sender, Protocol):
         """Cuts every connection for good, because the node has halted. Does not block."""
         ...
 
+    def withdraw(self, greeting: Greeting, reason: str) -> None:
+        """Cuts every connection for good, and tells each caller how this node has diverged."""
+        ...
+
+    def divergence_of(self, peer: NodeName) -> str | None:
+        """Returns how a peer has diverged, if its last answer to a greeting said so."""
+        ...
+
     @property
     def address(self) -> str:
         """Where this node listens, host:port, with the port that the system chose."""

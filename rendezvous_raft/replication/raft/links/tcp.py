@@ -140,6 +140,7 @@ class TcpLinks:
         self._is_open = False
         self._has_closed = False
         """Whether to close connections that still arrive."""
+        self._withdrawn: tuple[Greeting, str] | None = None
 
     async def open(self) -> None:
         """See `Links.open`."""
@@ -186,8 +187,16 @@ class TcpLinks:
 
     def silence(self) -> None:
         """Cuts every connection for good, because the node has halted."""
-        self._is_open = False
         self._stop_listening()
+        self._cut_all()
+
+    def withdraw(self, greeting: Greeting, reason: str) -> None:
+        """See `Links.withdraw`."""
+        self._withdrawn = (greeting, reason)
+        self._cut_all()
+
+    def _cut_all(self) -> None:
+        self._is_open = False
         for link in [*self._links.values(), *self._guests.values()]:
             link.abort()
         for inbound in [*self._inbound, *self._strangers]:
@@ -230,6 +239,11 @@ class TcpLinks:
         """See `Links.problem_with`."""
         link = self._find(peer)
         return None if link is None else link.problem
+
+    def divergence_of(self, peer: NodeName) -> str | None:
+        """See `Links.divergence_of`."""
+        link = self._find(peer)
+        return None if link is None else link.divergence
 
     def set_peers(self, peers: Mapping[NodeName, Addresses]) -> None:
         """See `Links.set_peers`."""
@@ -300,7 +314,7 @@ class TcpLinks:
 
     def reconnect_delay_s(self, attempts: int) -> float:
         """Returns the seconds before the next attempt to connect: exponential, with jitter."""
-        limit_s: float = min(RECONNECT_MAX_S, RECONNECT_S * 2**attempts)
+        limit_s: float = min(RECONNECT_MAX_S, RECONNECT_S * 2 ** min(attempts, 16))
         return limit_s * (0.5 + self._rng.random() / 2)
 
     # Greeting
@@ -353,6 +367,9 @@ class TcpLinks:
         if greeting.name != peer:
             raise FrameError(f"{greeting.name!r} answers there, not {peer!r}")
         membership = self._greeter.answered(greeting)
+        if (link := self._find(peer)) is not None:
+            has_diverged = kind == "refused" and answer.get("diverged") is True
+            link.divergence = str(answer.get("reason")) if has_diverged else None
         if kind == "refused":
             raise FrameError(f"{peer} refuses this node: {answer.get('reason')}")
         return kind == "welcome", None if membership is None else encode_invitation(membership)
@@ -372,7 +389,7 @@ class TcpLinks:
 
     def greeted(self, inbound: Inbound, greeting: Message, certified: str | None) -> None:
         """See `connections.Listener`."""
-        if not self._is_open:
+        if not self._is_open and self._withdrawn is None:
             raise FrameError("this node is starting, or has halted")
         try:
             caller = self._decode(greeting, "hello")
@@ -385,6 +402,12 @@ class TcpLinks:
             raise FrameError(
                 f"the caller is {caller.name!r}, but its certificate is for {certified!r}"
             )
+        if self._withdrawn is not None:
+            own, reason = self._withdrawn
+            answer = self._encode(own, NodeName(caller.name), "refused")
+            answer |= {"reason": reason, "diverged": True}
+            inbound.refuse(reason, answer if caller.knows_identities else None)
+            return
         try:
             position = self._greeter.admit(caller)
             if position is not None and caller.name not in self._links:
@@ -461,6 +484,8 @@ class TcpLinks:
 
     def refused(self, inbound: Inbound, reason: str) -> None:
         """Counts and reports a refused greeting or message."""
+        if self._withdrawn is not None:
+            return  # the fault is this node's, and its status says so
         self.refusals += 1
         self.observer.peer_refused(inbound.sender or inbound.peer_address, reason)
 
@@ -485,6 +510,8 @@ class _Link:
         """Where it dials now."""
         self.problem: str | None = None
         """Why the last attempt to connect failed, or None."""
+        self.divergence: str | None = None
+        """See `Links.divergence_of`. It stays while the peer is down."""
         self.is_open = False
         self.is_announcing = False
         """Whether its first attempt after the start of the node is in progress."""

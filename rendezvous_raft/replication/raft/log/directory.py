@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from rendezvous_raft.replication.raft.log.durable_end import DurableEnd
 from rendezvous_raft.replication.raft.log.files import (
     Closeable,
     DamagedError,
@@ -22,6 +23,9 @@ from rendezvous_raft.replication.raft.log.files import (
     StorageError,
     disk_full_as_refusal,
     is_full,
+)
+from rendezvous_raft.replication.raft.log.lineage import (
+    Lineage,
 )
 from rendezvous_raft.replication.raft.log.metadata import (
     FILE_NAME,
@@ -62,6 +66,10 @@ class Recovered:
     """Identifies the directory."""
     cut: str | None = None
     """A message about the torn tail that was cut from the log, if there was one."""
+    lineage: Lineage = ()
+    """The lineage up to the base, if the snapshot has one."""
+    commit_index: int = 0
+    """An entry that the member knew to be committed; 0 if the files name none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,11 +132,14 @@ def _open_locked(log_dir: LogDirectory, lock: Closeable, birth: Birth) -> tuple[
     if not metadata.identity and snapshots.newest is not None and snapshots.newest.index == BASE[0]:
         # A crash interrupted `DurableLog.found`. The directory is still a new one.
         log_dir.files.unlink(snapshots.newest.path)
-        snapshots.forget_newest()
+        snapshots.forget(snapshots.newest)
     newest = snapshots.newest
     base_index, base_term = BASE if newest is None else (newest.index, newest.term)
+    lineage = () if newest is None else snapshots.lineage_of(newest)
+    commit_index = DurableEnd(log_dir).read_commit_index()
     wal, contents = recover(log_dir, metadata.newest_segment, base_index + 1)
     try:
+        wal.durable_end.commit_index = commit_index
         entries = entries_after(log_dir.path, contents, base_index, base_term)
         void = contents.void
         if entries is None:
@@ -158,6 +169,8 @@ def _open_locked(log_dir: LogDirectory, lock: Closeable, birth: Birth) -> tuple[
         snapshot=newest,
         birth=metadata.birth,
         cut=contents.cut,
+        lineage=lineage,
+        commit_index=commit_index,
     )
     return opened, recovered
 

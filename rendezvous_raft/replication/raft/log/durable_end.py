@@ -4,9 +4,11 @@ A mark (`segments.py`) follows directly after the bytes that it covers. Damage t
 of the log together with all marks there, such as a range of zeros, leaves a shorter log that looks
 intact. This file is separate, and a log that ends before the position in it is refused.
 
-The file is overwritten after each sync of the log. It is synced itself only at a graceful shutdown.
-It therefore never claims too much, and after a power failure it may claim too little. A missing or
-damaged file is ignored and written again.
+The file also has the commit index, so that a member never cuts committed entries after a restart.
+
+The file is overwritten after each sync of the log and each commit. No message waits until it is
+synced itself. It therefore never claims too much, and after a power failure it may claim too
+little. A missing or damaged file is ignored and written again.
 """
 
 from __future__ import annotations
@@ -31,22 +33,31 @@ class DurableEnd:
         self._log_dir = log_dir
         self._path = log_dir.path / FILE_NAME
         self._file: OpenFile | None = None
+        self.commit_index = 0
+        """What the next `write` stores as the commit index."""
 
     def read(self) -> Spot | None:
         """Returns the position, or None if the file is missing or damaged. Raises `OSError`."""
+        fields = self._read_fields()
+        return Spot(fields["segment"], fields["offset"]) if fields else None
+
+    def read_commit_index(self) -> int:
+        """Returns the commit index, or 0 if the file has none. Raises `OSError`."""
+        return int(self._read_fields().get("commit", 0))
+
+    def _read_fields(self) -> dict[str, Any]:
         try:
             file = self._log_dir.files.open(self._path)
         except FileNotFoundError:
-            return None
+            return {}
         try:
             fields, _ = unpack_block(_MAGIC, file.read_at(0, BLOCK_BYTES_MAX), self._path)
             check_owner(owner_in(fields), self._log_dir.owner, self._path)
         except StorageError:
-            return None
+            return {}
         finally:
             file.close()
-        read: Any = fields
-        return Spot(read["segment"], read["offset"])
+        return fields
 
     def write(self, synced: Spot) -> None:
         """Writes the position up to which the log is on disk. Does nothing if the disk is full."""
@@ -57,6 +68,7 @@ class DurableEnd:
                 **owner_fields(owner),
                 "segment": synced.segment,
                 "offset": synced.offset,
+                **({"commit": self.commit_index} if self.commit_index else {}),
             },
         )
         try:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -38,6 +38,9 @@ from rendezvous_raft.replication.raft.log.files import (
     StorageError,
     disk_full_as_refusal,
     is_full,
+)
+from rendezvous_raft.replication.raft.log.lineage import (
+    Lineage,
 )
 from rendezvous_raft.replication.raft.log.metadata import UNNAMED, Birth, Metadata, Owner
 from rendezvous_raft.replication.raft.log.recovery import LogEntry
@@ -73,6 +76,11 @@ SNAPSHOT_SLICE_BYTES = 1024 * 1024
 """How much of a snapshot the worker writes between two syncs of the log."""
 SYNC_RETRY_S = 0.1
 """Pause before a sync is repeated that found no room for the metadata."""
+COMMIT_SYNC_S = 1.0
+"""How long a commit index stays in the kernel's cache before it is synced."""
+COMMIT_SYNC_ROUNDS = 50
+"""On a slow disk, it stays as long as so many syncs take, to leave the disk to the log."""
+COMMIT_SYNC_S_MAX = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +131,7 @@ class DurableLog:
         self._round_done: asyncio.Event | None = None
         self._repetition: asyncio.TimerHandle | None = None
         self._void: list[Path] = []
+        self._commit_sync: asyncio.TimerHandle | None = None
 
     @classmethod
     def open(
@@ -274,6 +283,28 @@ class DurableLog:
         self._changed()
         self.term_position = self.position
 
+    def store_commit_index(self, index: int) -> None:
+        """Stores that a durable entry is committed. Only a power loss soon after can undo that."""
+        try:
+            self._wal.store_commit_index(index)
+        except OSError as error:
+            self._worker.fail(error)
+        if self._commit_sync is None and self._loop is not None:
+            delay_s = max(COMMIT_SYNC_S, COMMIT_SYNC_ROUNDS * self.last_round_s)
+            self._commit_sync = self._loop.call_later(
+                min(delay_s, COMMIT_SYNC_S_MAX), self._sync_commit_index
+            )
+
+    def _sync_commit_index(self) -> None:
+        self._commit_sync = None
+        if not self._worker.failed:
+            self._worker.submit(self._wal.durable_end.sync, self._commit_index_synced)
+
+    def _commit_index_synced(self, done: asyncio.Future[None]) -> None:
+        error = None if done.cancelled() else done.exception()
+        if error is not None and not (isinstance(error, OSError) and is_full(error)):
+            self._worker.fail(error)
+
     def try_recover(self) -> bool:
         """Accepts entries again if the disk has room. Returns whether it has. Does not sync."""
         if self.read_only is None or self._round_done is not None:
@@ -308,6 +339,7 @@ class DurableLog:
         term: int,
         chunks: Sequence[bytes],
         in_use: Collection[SnapshotFile] = (),
+        lineage: Lineage = (),
     ) -> SnapshotFile:
         """Writes a snapshot, then drops the log before it. Blocks until the snapshot is durable.
 
@@ -319,12 +351,13 @@ class DurableLog:
             term: the term of that entry.
             chunks: the result of `encode_snapshot`.
             in_use: older snapshots that must stay, because followers are receiving them.
+            lineage: the lineage up to `index`.
 
         Raises:
             DiskFull: nothing was changed.
         """
         with disk_full_as_refusal("a snapshot"):
-            writer = await self._worker.run(SnapshotWriter, self._snapshots, index, term)
+            writer = await self._worker.run(SnapshotWriter, self._snapshots, index, term, lineage)
             try:
                 for part in _slices(chunks):
                     await self._worker.run(writer.write, part)
@@ -336,6 +369,38 @@ class DurableLog:
         dropped = self._wal.drop_before(index + 1, self._stored.newest_segment)
         await self._worker.run(self._remove, [*dropped, *self._snapshots.take_obsolete(in_use)])
         return snapshot
+
+    async def find_damage(
+        self, snapshot: SnapshotFile, pause: Callable[[], Awaitable[bool]]
+    ) -> str | None:
+        """Reads a snapshot, and returns what is wrong with it. None if it is sound or obsolete.
+
+        `pause` runs after each chunk, and returns whether to continue.
+        """
+        steps = self._snapshots.verify(snapshot)
+
+        def step() -> bool | OSError:
+            try:
+                return _advance(steps)
+            except OSError as error:  # an unreadable snapshot says nothing about the log
+                return error
+
+        while (found := await self._worker.run(step)) is True:
+            if not await pause():
+                return None
+        if isinstance(found, bool | DiskFull) or is_full(found) or snapshot not in self._snapshots:
+            return None
+        return str(found) if isinstance(found, StorageError) else f"{snapshot.path}: {found}"
+
+    async def discard_snapshot(self, snapshot: SnapshotFile) -> None:
+        """Removes a damaged snapshot, unless it is the newest one."""
+        if snapshot in self._snapshots and snapshot != self._snapshots.newest:
+            self._snapshots.forget(snapshot)
+            await self._worker.run(self._remove, [snapshot.path])
+
+    def lineage_of(self, snapshot: SnapshotFile) -> Lineage:
+        """Returns the lineage up to a snapshot. Raises as `load_snapshot` does."""
+        return self._snapshots.lineage_of(snapshot)
 
     def snapshot_frame(self, index: int, term: int) -> SnapshotFrame:
         """Returns what makes the bytes of a snapshot file that does not stay in the directory."""
@@ -429,6 +494,8 @@ class DurableLog:
 
     async def close(self) -> None:
         """Syncs the last changes, unless the disk failed, and closes the files."""
+        if self._commit_sync is not None:
+            self._commit_sync.cancel()
         await self._spare.close()
         try:
             while self._loop is not None and not self._worker.failed and self._is_behind():
@@ -439,7 +506,7 @@ class DurableLog:
                 # Also sync the last mark, so that the next start can verify the whole log.
                 for file in self._wal.take_unsynced().files:
                     await self._worker.run(file.fdatasync)
-                await self._worker.run(self._wal.sync_end)
+                await self._worker.run(self._wal.durable_end.sync)
         finally:
             if self._repetition is not None:
                 self._repetition.cancel()

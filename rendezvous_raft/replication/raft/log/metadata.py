@@ -33,7 +33,7 @@ RESERVE_NAME = "reserve"
 RESERVE_BYTES = 1024 * 1024
 """Size of a file that is deleted when the disk is full, so that a term can still be stored."""
 _MAGIC = b"RVZMETA\0"
-_NEWER_FIELDS = ("identity", "is_member", "epoch", "heard")
+_NEWER_FIELDS = ("identity", "is_member", "epoch", "heard", "diverged")
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +110,8 @@ class Metadata:
     """The counter of the newest `Epoch` of this directory."""
     heard: tuple[tuple[int, Epoch], ...] = ()
     """The newest epoch heard from each other directory, by its number."""
+    diverged: str = ""
+    """How the history or state here differs from the cluster's; empty if it does not."""
 
 
 class MetadataFile:
@@ -153,6 +155,7 @@ class MetadataFile:
             is_member=read.get("is_member", False),
             epoch=read.get("epoch", 0),
             heard=tuple((number, Epoch(*epoch)) for number, epoch in read.get("heard", ())),
+            diverged=read.get("diverged", ""),
         )
 
     def write(self, metadata: Metadata) -> None:

@@ -1,11 +1,13 @@
 """What a Raft log entry can contain, and the membership as bytes.
 
-The first byte of a payload is its kind. PySyncObj defined the first two.
+The first byte of a payload is its kind. PySyncObj defined the first two. A no-op can carry a
+*note*, which versions that do not know it ignore.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import struct
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -26,6 +28,50 @@ _ROW_TYPES = [str, str, str, str, str, str, int]
 
 class MembershipError(ValueError):
     """The bytes are not a membership that this version can read."""
+
+
+class Leader(NamedTuple):
+    """The note in the first entry of a term (`lineage.py`)."""
+
+    run: int
+    """The random id of the leader's process."""
+
+
+class Check(NamedTuple):
+    """Asks each member for the digest of a part of its state at this entry (`state_checks.py`)."""
+
+    version: int
+    """The leader's `MachineKind.check_version`."""
+    part: int
+    parts: int
+
+
+class Verdict(NamedTuple):
+    """Names the digest that counts, after members have reported different ones."""
+
+    checked: int
+    """The index of the `Check`."""
+    digest: int
+    has_majority: int
+    """1 if a majority of the voters has this digest; 0 if it counts as that of the leader."""
+
+
+Note = Leader | Check | Verdict
+_NOTES: dict[bytes, type[Note]] = {b"L": Leader, b"C": Check, b"V": Verdict}
+
+
+def encode_note(note: Note) -> bytes:
+    """Returns a no-op with a note: a letter, and 64 bits for each field."""
+    letter = next(letter for letter, kind in _NOTES.items() if isinstance(note, kind))
+    return NO_OP + letter + struct.pack(f"<{len(note)}Q", *note)
+
+
+def note_in(payload: bytes) -> Note | None:
+    """Returns the note of an entry, or None if it has none that this version knows."""
+    kind = _NOTES.get(payload[1:2]) if payload[:1] == NO_OP else None
+    if kind is None or len(payload) != 2 + 8 * len(kind._fields):
+        return None
+    return kind(*struct.unpack(f"<{len(kind._fields)}Q", payload[2:]))
 
 
 def encode_membership(membership: Membership) -> bytes:

@@ -1,6 +1,6 @@
 """Snapshot files.
 
-    header    a block: cluster, kind of machine, index and term of the last entry in the state
+    header    a block: cluster, kind of machine, index and term of the last entry, lineage
     chunk     length u32 · number of rows u32 · CRC32C u32 · the rows in msgpack
     end       0 u32 · number of all rows u32 · CRC32C u32 of the file up to here
 
@@ -16,6 +16,7 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -43,6 +44,10 @@ from rendezvous_raft.replication.raft.log.files import (
     OpenFile,
     StorageError,
     disk_full_as_refusal,
+)
+from rendezvous_raft.replication.raft.log.lineage import (
+    Lineage,
+    read_lineage,
 )
 from rendezvous_raft.replication.raft.log.metadata import check_identity, check_machine
 
@@ -92,6 +97,8 @@ class SnapshotHeader:
     """The identity of the cluster; 0 in files of versions that knew none."""
     machine: str = METADATA_STORE
     """The kind of state machine."""
+    lineage: Lineage = ()
+    """Empty in backups, in the first snapshot of a cluster, and in files of older versions."""
 
 
 class Chunk(NamedTuple):
@@ -131,11 +138,19 @@ class SnapshotFrame:
     """Makes the bytes of a snapshot file: `header`, then each chunk, then `end`."""
 
     def __init__(
-        self, cluster_id: str, identity: int, index: int, term: int, machine: str = METADATA_STORE
+        self,
+        cluster_id: str,
+        identity: int,
+        index: int,
+        term: int,
+        machine: str = METADATA_STORE,
+        lineage: Lineage = (),
     ) -> None:
         fields = {**cluster_fields(cluster_id, machine), "index": index, "term": term}
         if identity:
             fields["identity"] = identity
+        if lineage:
+            fields["lineage"] = lineage
         self.header = pack_block(_MAGIC, fields)
         self._crc = crc32c(self.header)
         self._rows = 0
@@ -155,11 +170,11 @@ class SnapshotFrame:
 class SnapshotWriter:
     """Writes one snapshot file. Its methods block, so they run in the sync worker."""
 
-    def __init__(self, store: SnapshotStore, index: int, term: int) -> None:
+    def __init__(self, store: SnapshotStore, index: int, term: int, lineage: Lineage = ()) -> None:
         self._store = store
         self._index = index
         self._term = term
-        self._frame = store.frame(index, term)
+        self._frame = store.frame(index, term, lineage)
         self._offset = 0
         self._file = store.files.create(store.directory / WRITING_NAME)
 
@@ -274,9 +289,12 @@ class SnapshotStore:
             for _ in self._chunks(self.newest):
                 """Reading a chunk verifies it."""
 
-    def forget_newest(self) -> None:
-        """Forgets the newest snapshot, whose file was removed."""
-        self._kept.pop()
+    def __contains__(self, snapshot: SnapshotFile) -> bool:
+        return snapshot in self._kept
+
+    def forget(self, snapshot: SnapshotFile) -> None:
+        """Forgets a snapshot whose file the caller removes."""
+        self._kept.remove(snapshot)
 
     def clean(self) -> None:
         """Removes obsolete snapshots and unfinished files."""
@@ -291,9 +309,9 @@ class SnapshotStore:
         self._kept = [*(snapshot for snapshot in old if snapshot in in_use), *newest]
         return [snapshot.path for snapshot in old if snapshot not in in_use]
 
-    def frame(self, index: int, term: int) -> SnapshotFrame:
+    def frame(self, index: int, term: int, lineage: Lineage = ()) -> SnapshotFrame:
         """Returns what makes the bytes of a new file."""
-        return SnapshotFrame(self._cluster_id, self.identity, index, term, self._machine)
+        return SnapshotFrame(self._cluster_id, self.identity, index, term, self._machine, lineage)
 
     def publish(self, temporary: Path, index: int, term: int, size_bytes: int) -> SnapshotFile:
         """Gives a synced file its final name, durably. Blocks."""
@@ -322,8 +340,19 @@ class SnapshotStore:
     def verify_temporary(self, index: int, term: int, size_bytes: int) -> Iterator[None]:
         """Verifies a received file, one chunk per step. Raises `SnapshotDamaged`."""
         received = SnapshotFile(index, term, size_bytes, self.directory / INSTALLING_NAME)
-        for _ in self._chunks(received):
+        return self.verify(received)
+
+    def verify(self, snapshot: SnapshotFile) -> Iterator[None]:
+        """Verifies a file, one chunk per step. Raises `SnapshotDamaged` or another `OSError`."""
+        for _ in self._chunks(snapshot):
             yield
+
+    def lineage_of(self, snapshot: SnapshotFile) -> Lineage:
+        """Returns the lineage in the header. Raises `SnapshotDamaged` or `DiskFull`."""
+        with disk_full_as_refusal(str(snapshot.path)):
+            file = self.files.open(snapshot.path)
+        with closing(file):
+            return read_header(file, snapshot.path).lineage
 
     def rows(self, snapshot: SnapshotFile) -> Iterator[Row]:
         """Yields the rows. The file is verified only when the iterator has ended.
@@ -374,6 +403,10 @@ def read_header(file: OpenFile, path: Path) -> SnapshotHeader:
         raise SnapshotDamaged(path, error.offset, "the header is damaged") from error
     read: Any = fields
     cluster_id, machine = cluster_in(fields)
+    try:
+        lineage = read_lineage(fields.get("lineage", ()))
+    except ValueError as error:
+        raise SnapshotDamaged(path, 0, str(error)) from error
     return SnapshotHeader(
         cluster_id,
         read["index"],
@@ -382,6 +415,7 @@ def read_header(file: OpenFile, path: Path) -> SnapshotHeader:
         crc=crc32c(content[:end]),
         identity=read.get("identity", 0),
         machine=machine,
+        lineage=lineage,
     )
 
 

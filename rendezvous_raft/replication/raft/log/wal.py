@@ -83,8 +83,8 @@ class Wal:
         self._segments = segments
         self._full: list[OpenFile] = []
         self._new_names = False
-        self._vouched = end.vouched
-        self._durable_end = DurableEnd(log_dir)
+        self._vouched = self._synced = end.vouched
+        self.durable_end = DurableEnd(log_dir)
         self.spare: OpenFile | None = None
         """A synced file of `segment_bytes` zeros, named `SPARE_NAME`."""
         self._continue(end)
@@ -167,7 +167,8 @@ class Wal:
         start = aligned(self._offset)
         if synced <= self._vouched:
             return
-        self._durable_end.write(synced)
+        self._synced = synced
+        self.durable_end.write(synced)
         if start + FRAME_BYTES + 8 > self._size:
             return
         frame, crc = pack_mark(synced, seed=self._seed, chain=self._chain)
@@ -187,13 +188,14 @@ class Wal:
         self._new_names = False
         return unsynced
 
-    def sync_end(self) -> None:
-        """Syncs the file that repeats the newest mark. Blocks."""
-        self._durable_end.sync()
+    def store_commit_index(self, index: int) -> None:
+        """Writes the commit index beside the copy of the newest mark. Does not sync."""
+        self.durable_end.commit_index = index
+        self.durable_end.write(self._synced)
 
     def close(self) -> None:
         """Closes the files without a sync."""
-        self._durable_end.close()
+        self.durable_end.close()
         for file in (*self._full, self._file, self.spare):
             if file is not None:
                 file.close()

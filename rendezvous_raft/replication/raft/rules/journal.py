@@ -5,7 +5,8 @@ serves to compare terms. The journal also knows
 
 - how much of the log is on stable storage, because a leader counts itself only up to there;
 - the membership that each entry put in force. The last one in the log applies at once, committed or
-  not (thesis 4.1).
+  not (thesis 4.1);
+- its lineage, and how much of it was ever known to be committed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,19 @@ from collections import deque
 
 from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog, LogEntry, Recovered
-from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP, NO_OP, decode_membership
+from rendezvous_raft.replication.raft.log.lineage import (
+    TERMS_MAX,
+    Lineage,
+    Tenure,
+)
+from rendezvous_raft.replication.raft.log.payloads import (
+    MEMBERSHIP,
+    NO_OP,
+    Check,
+    Leader,
+    decode_membership,
+    note_in,
+)
 
 
 class Journal:
@@ -45,9 +58,16 @@ class Journal:
         self._durable_index = self._entries[-1][1]
         self._memberships = [(recovered.base_index, membership)]
         """The index of each membership entry with its membership; the first is that of the base."""
-        for payload, index, _ in recovered.entries:
+        self._tenures = list(
+            recovered.lineage or [Tenure(recovered.base_term, recovered.base_index)]
+        )
+        self.check_index = 0
+        """The index of the `Check` that was added last."""
+        self.stored_commit_index = min(recovered.commit_index, self._durable_index)
+        """The commit index that the next process would find."""
+        for payload, index, term in recovered.entries:
             self.bytes_added += len(payload)
-            self._note_membership(payload, index)
+            self._note(payload, index, term)
 
     # Reading
 
@@ -123,9 +143,33 @@ class Journal:
         """Returns the membership that was in force at `index`, which is not before the base."""
         return next(found for at, found in reversed(self._memberships) if at <= index)
 
-    def _note_membership(self, payload: bytes, index: int) -> None:
+    # The history
+
+    def lineage(self, up_to: int = sys.maxsize) -> Lineage:
+        """Returns the lineage of the log up to an index."""
+        return tuple(one for one in self._tenures if one.first_index <= up_to)[-TERMS_MAX:]
+
+    def store_commit_index(self, index: int) -> None:
+        """Stores how much of the durable log is committed.
+
+        The term must be durable first. Otherwise the next process could follow the leader of an
+        earlier term, which need not have these entries.
+        """
+        if index > self.stored_commit_index and self._store.synced >= self._store.term_position:
+            index = min(index, self.durable_index())
+            if index > self.stored_commit_index:
+                self.stored_commit_index = index
+                self._store.store_commit_index(index)
+
+    def _note(self, payload: bytes, index: int, term: int) -> None:
+        """Keeps track of the memberships, the lineage and the checks."""
+        note = note_in(payload)
+        if term > self._tenures[-1].term:
+            self._tenures.append(Tenure(term, index, note.run if isinstance(note, Leader) else 0))
         if payload[:1] == MEMBERSHIP:
             self._memberships.append((index, decode_membership(payload[1:])))
+        elif isinstance(note, Check):
+            self.check_index = index
 
     # The disk
 
@@ -157,7 +201,7 @@ class Journal:
         self._entries.append((payload, index, term))
         self._unsynced.append((self._store.position, index))
         self.bytes_added += len(payload)
-        self._note_membership(payload, index)
+        self._note(payload, index, term)
 
     def truncate_from(self, index: int) -> None:
         """Removes the entries from `index` on, because they conflict with the leader's log.
@@ -173,17 +217,24 @@ class Journal:
             self._unsynced.pop()
         while self._memberships[-1][0] >= index:
             self._memberships.pop()
+        while self._tenures[-1].first_index >= index:
+            self._tenures.pop()
 
     def drop_before(self, index: int) -> None:
         """Makes `index` the base. A durable snapshot contains everything up to it."""
         del self._entries[: index - self._entries[0][1]]
         base = (index, self.membership_at(index))
         self._memberships = [base, *(each for each in self._memberships if each[0] > index)]
+        later = [one for one in self._tenures if one.first_index > index]
+        self._tenures = [*self.lineage(index), *later]
 
-    def restart_at(self, index: int, term: int, membership: Membership) -> None:
+    def restart_at(
+        self, index: int, term: int, membership: Membership, lineage: Lineage = ()
+    ) -> None:
         """Empties the log after a snapshot up to `index` was installed."""
         self._entries = [(NO_OP, index, term)]
         self._memberships = [(index, membership)]
+        self._tenures = list(lineage or [Tenure(term, index)])
         self._unsynced.clear()
         self._durable_index = index
 

@@ -69,6 +69,10 @@ class Progress:
     """The checksum of the follower's `preferred_leader_regions`; 0 if it has none."""
     can_lead: bool = False
     """Whether a follower with that setting says that it could take over."""
+    checked: int = 0
+    """The index of the last state check that the follower has begun (`state_checks.py`)."""
+    digest: int = 0
+    """Its digest for that check; 0 while it computes."""
 
     def restart(self, last_index: int) -> None:
         """Begins to probe again, because messages in flight may have been lost."""

@@ -25,8 +25,19 @@ from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.links.port import Sender
 from rendezvous_raft.replication.raft.log.files import DiskFull
+from rendezvous_raft.replication.raft.log.lineage import (
+    contradiction,
+    lacks_entry,
+    read_lineage,
+)
 from rendezvous_raft.replication.raft.log.metadata import Birth
-from rendezvous_raft.replication.raft.log.payloads import COMMANDS, MEMBERSHIP, encode_membership
+from rendezvous_raft.replication.raft.log.payloads import (
+    COMMANDS,
+    MEMBERSHIP,
+    Leader,
+    encode_membership,
+    encode_note,
+)
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.progress import CHUNK_BYTES_MIN, Lag, Mode, Progress
@@ -40,6 +51,8 @@ PROBE_TIMEOUT_HEARTBEATS = 4
 TERM_JUMP_MAX = 2**30
 """How far the term of a peer can be ahead of this member's. While a member is away, that takes ten
 years with three elections per second. A peer that lies needs 2^34 messages to use up all terms."""
+REFUSAL_TIMEOUTS = 5
+"""For so many election timeouts, a member waits for a candidate with its own history."""
 CATCH_UP_STALLED_S = 120.0
 """How long the leader keeps a snapshot, and the entries after it, for a follower that makes no
 progress. Installing a snapshot must fit in: 2 to 4 s per 100,000 requests."""
@@ -123,6 +136,10 @@ class Host(Protocol):
         """A node reported which requests have waits parked there."""
         ...
 
+    def diverged(self, reason: str) -> None:
+        """Halts the node until an operator acts: its history or state is not the cluster's."""
+        ...
+
     def halt(self, reason: str) -> None:
         """Stops the node for good, because continuing could break a guarantee."""
         ...
@@ -172,10 +189,19 @@ class Raft:
         clock: monotonic seconds.
         rng: randomness for timeouts.
         host: the engine.
+        run: the random id of this process, for the lineage; 0 leaves it out.
     """
 
     candidacy: Mapping[str, int] = MappingProxyType({})
     """The fields that `preferred_leader.py` adds to each acknowledgement."""
+    state_report: Mapping[str, int] = MappingProxyType({})
+    """The fields that `state_checks.py` adds to each acknowledgement."""
+    _refuses_since_s = float("inf")
+    """When a candidate first got no vote because of its history, since there was a leader."""
+    installing = False
+    """Whether a snapshot is about to replace the log. Nothing is appended in the meantime."""
+    has_member_news = True
+    """Whether something arrived that may lead to a change of the members."""
     chosen_term = 0
     """The last term for which an operator named this node as the leader."""
     _rests = False
@@ -183,7 +209,7 @@ class Raft:
     _ticked_deadline_s = float("inf")
     """The election deadline that the last `tick` knew. The next one comes no later."""
 
-    def __init__(  # noqa: PLR0915
+    def __init__(
         self,
         *,
         name: NodeName,
@@ -194,6 +220,7 @@ class Raft:
         clock: Callable[[], float],
         rng: random.Random,
         host: Host,
+        run: int = 0,
     ) -> None:
         self.name = name
         self.birth = birth
@@ -205,8 +232,6 @@ class Raft:
         self.host = host
         self.commit_index = log.base_index
         self.last_applied = log.base_index
-        self.installing = False
-        """Whether a snapshot is about to replace the log. Nothing is appended in the meantime."""
 
         self.membership = Membership(())
         self.peers: tuple[NodeName, ...] = ()
@@ -220,12 +245,10 @@ class Raft:
         self._command_versions: dict[NodeName, int] = {}
         self._identity_readers: dict[NodeName, None] = {}
         """The nodes whose version can read a membership with the identity of the cluster."""
-        self.has_member_news = True
-        """Whether something arrived that may lead to a change of the members."""
 
         # Followers and candidates
         self.election_deadline_s = clock() + self._new_election_timeout_s()
-        self._state = RaftState(name, log)
+        self._state = RaftState(name, log, encode_note(Leader(run)) if run else b"")
         self._pre_votes: set[NodeName] | None = None
         """Who would vote for this node; None if it does not ask."""
         self._votes: set[NodeName] = set()
@@ -667,6 +690,10 @@ class Raft:
         if (self.term, self.leader) != was:
             self.host.leader_changed()
 
+    def withdraw(self) -> None:
+        """Neither leads nor follows any more, because the node has diverged."""
+        self._become_follower(self.term, None)
+
     def _forget_leader(self) -> None:
         if self.leader is not None:
             self._lost_leader, self._state.leader = self.leader, None
@@ -696,6 +723,7 @@ class Raft:
                     "last_index": self.log.last_index(),
                     "last_term": self.log.last_term(),
                     "transfer": transfer,
+                    "lineage": self.log.lineage(),
                     # Versions before the cluster identity vote only if this names them.
                     "incarnation": 0 if member is None else member.incarnation,
                 },
@@ -723,6 +751,7 @@ class Raft:
             return
         self._pre_votes = None  # late answers must not start an election against this leader
         self.progress = {peer: self._new_progress() for peer in self.peers}
+        self._refuses_since_s = float("inf")
         self._reads = []
         self.join_requests = {}  # another leader may have granted them in the meantime
         self.has_member_news = True
@@ -743,11 +772,25 @@ class Raft:
         theirs = (message["last_term"], message["last_index"])
         return bool(theirs >= (self.log.last_term(), self.log.last_index()))
 
+    def _may_lead(self, message: Message) -> bool:
+        """Returns whether a candidate's log is complete, and of the same history as this one.
+
+        A single member with another history could otherwise win, and stop all the others. If no
+        history finds a majority, the candidate gets the vote after all. Its first message as the
+        leader then stops this member, so that an operator learns the reason.
+        """
+        if not self._is_up_to_date(message):
+            return False
+        if self._contradiction(message) is None:
+            return True
+        self._refuses_since_s = min(self._refuses_since_s, self.clock())
+        return self.clock() - self._refuses_since_s > REFUSAL_TIMEOUTS * self.timers.election_max_s
+
     def _on_pre_vote(self, sender: NodeName, message: Message) -> None:
         if message["term"] == self.term:
             # The sender asks for a term that has already begun, and would never learn that.
             self.links.send(sender, {"type": "stale", "term": self.term})
-        elif not self._hears_leader() and self._is_up_to_date(message):
+        elif not self._hears_leader() and self._may_lead(message):
             self.links.send(sender, {"type": "pre_vote_reply", "term": message["term"]})
 
     def _on_pre_vote_reply(self, sender: NodeName, message: Message) -> None:
@@ -764,7 +807,7 @@ class Raft:
             message["term"] == self.term
             and self._state.role is Role.FOLLOWER
             and self.voted_for in (None, sender)
-            and self._is_up_to_date(message)
+            and self._may_lead(message)
         )
         if granted:
             if self.voted_for is None:
@@ -964,6 +1007,8 @@ class Raft:
         }
         if self.silent_s(peer) is not None:
             message["unheard"] = True
+        if first > 1 and progress.mode is Mode.PROBE:  # each term and connection begins so
+            message["lineage"] = self.log.lineage()
         self.links.send(peer, message)
 
     def _on_append_reply(self, sender: NodeName, message: Message) -> None:
@@ -972,6 +1017,7 @@ class Raft:
         progress = self._heard(sender, message)
         progress.preference = message.get("preference", 0)
         progress.can_lead = message.get("can_lead", False)
+        progress.checked, progress.digest = message.get("checked", 0), message.get("digest", 0)
         if message["ok"]:
             if message["match"]:
                 progress.matched(
@@ -1009,6 +1055,7 @@ class Raft:
         if chunk is None:
             return False
         chunk["data"] = chunk["data"][: progress.chunk_bytes]
+        chunk["lineage"] = self.log.lineage()
         self.links.send(peer, {"type": "snapshot", "term": self.term, **chunk})
         return True
 
@@ -1027,6 +1074,12 @@ class Raft:
         elif progress.mode is Mode.SNAPSHOT:
             progress.snapshot_received(offset, now_s=self.clock())
         self._replicate(sender)
+
+    def abandon_snapshot(self, snapshot: SnapshotFile) -> None:
+        """Ends the transfers of a damaged file. They begin again with the newest snapshot."""
+        for progress in self.progress.values():
+            if progress.snapshot == snapshot:
+                progress.snapshot, progress.snapshot_offset = None, 0
 
     def snapshots_in_transfer(self) -> list[SnapshotFile]:
         """Returns the snapshots that followers are still receiving, which must not be removed."""
@@ -1050,18 +1103,47 @@ class Raft:
 
     def _follow(self, leader: NodeName) -> None:
         """Handles a sign of life of the current term's leader."""
-        self._leader_heard_s = self.clock()
+        self._leader_heard_s, self._refuses_since_s = self.clock(), float("inf")
         self._leader_disconnected = False
         if self.leader != leader or self._state.role is not Role.FOLLOWER:
             self._become_follower(self.term, leader)
         else:
             self._postpone_election()
 
+    def _known_committed(self) -> int:
+        """Returns the last entry that this process, or an earlier one, knew to be committed."""
+        return max(self.commit_index, self.log.stored_commit_index)
+
+    def _contradiction(self, message: Message) -> str | None:
+        """Returns why the lineage in a message is not of this member's history, or None."""
+        if "lineage" not in message:
+            return None
+        index, other = self._known_committed(), read_lineage(message["lineage"])
+        term = self.log.term_at(index) or 0
+        return contradiction(self.log.lineage(), other, index=index, term=term)
+
+    def _shares_history(self, leader: NodeName, message: Message, *, index: int, term: int) -> bool:
+        """Returns whether the leader's log can continue this one. If not, the node stops.
+
+        `index` and `term` name an entry of the leader. Older versions tell nothing else.
+        """
+        reason = self._contradiction(message)
+        if self.log.term_at(index) not in (None, term) and 1 < index <= self._known_committed():
+            reason = reason or lacks_entry(index)
+        if reason is not None:
+            self._diverge_from(leader, reason)
+        return reason is None
+
+    def _diverge_from(self, leader: NodeName | None, reason: str) -> None:
+        self.host.diverged(f"the leader {leader} has another history: {reason}")
+
     def _on_append(self, sender: NodeName, message: Message) -> None:
+        prev_index, entries = message["prev_index"], message["entries"]
+        if not self._shares_history(sender, message, index=prev_index, term=message["prev_term"]):
+            return
         self._follow(sender)
         self.lag.heard(message["commit"])
         self.lag.is_unheard = message.get("unheard", False)
-        prev_index, entries = message["prev_index"], message["entries"]
         if not prev_index or self.installing:
             self._reply_append(sender, message, ok=True)
             return
@@ -1113,10 +1195,8 @@ class Raft:
                     if self.log.term_at(index + 1) == term:
                         index += 1
                         continue
-                    if index < self.commit_index:
-                        self.host.halt(
-                            f"the leader's log contradicts the committed entry {index + 1}"
-                        )
+                    if index < self._known_committed():
+                        self._diverge_from(self.leader, lacks_entry(index + 1))
                         return index
                     self.log.truncate_from(index + 1)
                 self.log.append(payload, index + 1, term)
@@ -1152,6 +1232,7 @@ class Raft:
                 "match": match,
                 "hint": hint,
                 **self.candidacy,
+                **self.state_report,
             },
         )
 
@@ -1168,6 +1249,9 @@ class Raft:
             self.lag.catching_up = self.log.term_at(self.commit_index) != self.term
 
     def _on_snapshot(self, sender: NodeName, message: Message) -> None:
+        index, term = message["index"], message["snapshot_term"]
+        if not self._shares_history(sender, message, index=index, term=term):
+            return
         self._follow(sender)
         self.lag.heard(message["index"])
         self.lag.catching_up |= self.commit_index < message["index"]

@@ -75,13 +75,14 @@ class RaftState(SyncObj):
     Args:
         name: the member.
         log: its log, which also stores the term and the vote.
+        no_op: the payload with which it begins a term as the leader; PySyncObj's by default.
     """
 
-    def __init__(self, name: NodeName, log: Log) -> None:
+    def __init__(self, name: NodeName, log: Log, no_op: bytes = b"") -> None:
         conf = SyncObjConf(autoTick=False, dynamicMembershipChange=False)
         # `nodeClass=str`: its nodes are plain names, like ours. The base `Transport` sends nothing.
         super().__init__(name, [], conf, nodeClass=str, transport=Transport(None, None, []))
-        self._SyncObj__raftLog = _LogAdapter(log)
+        self._SyncObj__raftLog = _LogAdapter(log, no_op)
         self._SyncObj__raftCurrentTerm = log.term
         self._SyncObj__votedForNodeId = log.voted_for
 
@@ -139,7 +140,8 @@ class RaftState(SyncObj):
 class _LogAdapter:
     """Our log under the names that PySyncObj uses."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, no_op: bytes) -> None:
+        self._no_op = no_op
         self._log = log
 
     def __getitem__(self, item: int) -> tuple[bytes, int, int]:
@@ -149,8 +151,8 @@ class _LogAdapter:
         return b"", self._log.last_index(), self._log.last_term()
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Appends an entry."""
-        self._log.append(command, idx, term)
+        """Appends the no-op of a new leader; PySyncObj appends nothing else."""
+        self._log.append(self._no_op or command, idx, term)
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         """Stores the term and the vote."""

@@ -1,0 +1,176 @@
+"""Members that half work: slow disks, damaged snapshots, other histories and other states."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from by_hand import append, cluster, followers, isolate, term, write
+
+from chaos.simulation.disk import DiskSpeed
+from chaos.simulation.host import Host
+from chaos.simulation.two_histories import TwoHistories
+from chaos.simulation.world import World
+from rendezvous_raft.protocol.consensus import ClusterStatus
+from rendezvous_raft.replication import store
+from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
+from rendezvous_raft.replication.raft.tools.verify import verify_directory
+
+OFTEN = SnapshotPolicy(check_interval_s=0.5)
+
+
+def status(host: Host) -> ClusterStatus:
+    return host.running.engine.status()
+
+
+def keep_writing(world: World, host: Host, seconds: int) -> None:
+    for _ in range(5 * seconds):
+        write(world, host, 1)
+        world.advance(0.2)
+
+
+def writes_quickly(world: World, host: Host) -> bool:
+    (tried,) = write(world, host, 1)
+    world.advance(0.1)
+    return tried.acknowledged
+
+
+def diverged(world: World) -> list[Host]:
+    return [host for host in world.hosts if host.process and status(host).diverged]
+
+
+def corrupt(world: World, host: Host) -> None:
+    """Changes one field of the last open request. The judge would notice before the members."""
+    world.judge.only = ("every exception is caught",)
+    [*host.running.engine.state.state.open_order.values()][-1].at_ms += 1
+
+
+@pytest.mark.parametrize(("nodes", "sync_s"), [(3, 0.2), (3, 0.8), (5, 0.8)])
+def test_a_leader_with_a_slow_disk_hands_over(nodes: int, sync_s: float) -> None:
+    with cluster(nodes=nodes, ends_well=False) as world:
+        slow, other = world.leader(), followers(world)[0]
+        slow.disk.speed = DiskSpeed(sync_s, 0.0)
+        keep_writing(world, other, 4)
+        assert world.leader() is not slow
+        assert status(slow).slow_disk_handovers == 1
+        assert writes_quickly(world, other)
+
+
+@pytest.mark.parametrize("slow_followers", [1, 2])
+def test_a_slow_leader_stays_if_every_majority_is_slow(slow_followers: int) -> None:
+    with cluster(ends_well=False) as world:
+        leader, before = world.leader(), term(world.leader())
+        for host in (leader, *followers(world)[:slow_followers]):
+            host.disk.speed = DiskSpeed(0.17, 0.1)
+        keep_writing(world, leader, 20)
+        assert (world.leader(), term(leader)) == (leader, before)
+
+
+def test_rare_stalls_of_the_disk_move_no_leader() -> None:
+    with cluster(ends_well=False) as world:
+        leader = world.leader()
+        for _ in range(4):
+            leader.disk.stall(0.5)
+            keep_writing(world, leader, 6)
+        assert world.leader() is leader
+
+
+def test_a_member_with_a_hanging_disk_says_so_until_the_disk_answers() -> None:
+    with cluster(ends_well=False) as world:
+        leader, hung = world.leader(), followers(world)[0]
+        hung.disk.stall(3.0)
+        keep_writing(world, leader, 2)
+        assert "disk" in str(status(hung).cut_off)
+        assert status(hung).pending_sync_s == pytest.approx(2.0, abs=0.1)
+        assert [one.name for one in status(leader).members if one.silent_s] == [hung.name]
+        world.advance(2.0)
+        assert (status(hung).cut_off, status(hung).pending_sync_s) == (None, 0.0)
+
+
+def test_a_follower_knows_when_it_is_unheard_or_has_no_leader() -> None:
+    with cluster(ends_well=False) as world:
+        leader, (mute, other) = world.leader(), followers(world)
+        world.network.cut(mute.name, leader.name)
+        world.advance(1.0)
+        assert status(mute).cut_off == f"the leader {leader.name} does not hear this node"
+        isolate(world, mute)
+        world.advance(1.5)
+        assert status(mute).cut_off == "this node has no leader"
+        assert (status(leader).cut_off, status(other).cut_off) == (None, None)
+
+
+@pytest.mark.parametrize("is_needed", [True, False])
+@pytest.mark.parametrize(
+    "damage", [("flip_bit", 100), ("flip_bit", 4000), ("cut", 300), ("cut", 0), ("lose",)], ids=str
+)
+def test_a_damaged_snapshot_is_written_again(damage: tuple[Any, ...], is_needed: bool) -> None:
+    policy = SnapshotPolicy(entries_kept=0, verify_interval_s=600.0 if is_needed else 2.0)
+    with cluster(snapshots=policy, ends_well=False) as world:
+        leader, (away, other) = world.leader(), followers(world)
+        host = leader if is_needed else other
+        away.kill(power=False)
+        keep_writing(world, leader, 2)
+        host.run(host.running.engine.take_snapshot, lambda task: task.result())
+        world.advance(0.5)
+        append(leader, len(damage) % 2 + (damage[-1] == 100))  # some new files get another name
+        path = max(path for path in host.disk.memory.paths() if path.suffix == ".snapshot")
+        getattr(host.disk.memory, damage[0])(path, *damage[1:])
+        away.start()
+        world.advance(4.0)
+        assert (status(host).damaged_snapshots, status(host).damaged_snapshot) == (1, None)
+        assert writes_quickly(world, away)
+        host.kill(power=True)
+        assert not verify_directory(path.parent, store.STORE, host.disk.memory).problems
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16))
+def test_a_second_history_is_noticed_and_the_first_one_kept(seed: int) -> None:
+    world = TwoHistories(seed)
+    assert not world.run().violations
+    if not world.copy_is_older:
+        assert set(world.stopped) == set(world.witnesses), "the majority serves on"
+
+
+@pytest.mark.parametrize(("nodes", "is_leader"), [(3, False), (3, True), (5, True)])
+def test_a_member_with_another_state_stops_until_it_rejoins(
+    nodes: int, is_leader: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "PART_BYTES", 4000)
+    with cluster(nodes=nodes, snapshots=OFTEN, ends_well=False) as world:
+        odd, other = world.leader() if is_leader else followers(world)[0], followers(world)[1]
+        keep_writing(world, other, 4)
+        assert store.STORE.count_parts(odd.running.engine.state) > 1
+        assert status(world.leader()).state_checks
+        halts: list[str] = []
+        odd.running.engine.set_halt_listener(halts.append)
+        corrupt(world, odd)
+        world.advance(8.0)
+        assert halts == [status(odd).halted]
+
+        odd.kill(power=True)
+        odd.start()
+        world.advance(3.0)
+        assert diverged(world) == [odd]
+        assert "a majority of the voters" in str(status(odd).cut_off)
+        assert odd.running.engine.last_turn_s == odd.running.loop.time(), "it counts as live"
+        assert [one.name for one in status(world.leader()).members if one.diverged] == [odd.name]
+        assert writes_quickly(world, other)
+
+        odd.kill(power=False)
+        odd.rejoin()
+        odd.start()
+        world.advance(6.0)
+        assert not any(one.diverged for one in status(world.leader()).members)
+        assert writes_quickly(world, odd)
+
+
+def test_without_a_majority_the_state_of_the_leader_counts() -> None:
+    with cluster(snapshots=OFTEN, ends_well=False) as world:
+        away, other = followers(world)
+        keep_writing(world, other, 2)
+        away.kill(power=False)
+        corrupt(world, other)
+        world.advance(4.0)
+        assert diverged(world) == [other]
+        assert "no majority" in str(status(other).diverged)
