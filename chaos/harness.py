@@ -198,6 +198,8 @@ class Run:
 
         def begin(target: str) -> None:
             targets.append(target)
+            if fault.lane != ALONE:
+                stage.short_faults.add(number)
             stage.history.record(
                 history.FaultBegan(
                     number=number,
@@ -221,6 +223,7 @@ class Run:
         if fault.lane in {NODES, ALONE}:
             await stage.nodes.caught_up()
         stage.history.record(history.FaultEnded(number=number, proof=proof, note=note))
+        stage.short_faults.discard(number)
         if proof:
             self.proved.append(fault.name)
         self.progress(f"{fault.name}: {proof or f'void, {note}'}")

@@ -47,6 +47,8 @@ class Stage:
     """For each killed leader, the time until a write was acknowledged."""
     recoveries_s: list[float] = field(default_factory=list)
     """For each kill of all nodes, the time from their restart to an acknowledged write."""
+    short_faults: set[int] = field(default_factory=set)
+    """The numbers of the short faults that have begun and not ended."""
     traffic: asyncio.Event = field(default_factory=asyncio.Event)
     """Set except in idle periods. A workload waits for it before it begins a request."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import bisect
-import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -19,6 +18,9 @@ from chaos import history
 Span = tuple[float, float]
 TICK_S = 0.5
 NEGLIGIBLE_S = 0.02
+LATE_S_MAX = 0.15
+"""Half the shortest election timeout. The proxies delay every message as much as the tick."""
+WAITED_SHARE_MAX = 0.75
 
 
 class Spans:
@@ -52,31 +54,40 @@ class Spans:
 
 
 def cpu_waits(pids: Iterable[int]) -> dict[str, float]:
-    """Returns for each thread of some processes how many seconds it has waited for a CPU."""
+    """Returns for each process how many seconds its main thread has waited for a CPU."""
     waits = {}
     for pid in pids:
         with suppress(OSError):  # the process has ended
-            for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208
-                with suppress(OSError):
-                    fields = Path(f"/proc/{pid}/task/{thread}/schedstat").read_bytes().split()
-                    waits[thread] = int(fields[1]) / 1e9
+            waits[str(pid)] = int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[1]) / 1e9
     return waits
+
+
+def lost_of(tick_s: float, waited_s: float) -> float:
+    """Returns the time that does not count, given the real length of a tick and its longest wait.
+
+    Beyond some load, heartbeats miss their timeouts and nothing gets done. The remains of such
+    ticks must not add up to a violation.
+    """
+    late_s = tick_s - TICK_S
+    if late_s > LATE_S_MAX or waited_s > WAITED_SHARE_MAX * tick_s:
+        return max(tick_s, waited_s)
+    return max(late_s, waited_s)
 
 
 async def record_starvation(
     waits: Callable[[], Mapping[str, float]], lost: Spans, record: Callable[[history.Event], None]
 ) -> None:
-    """Adds the longest wait of each tick to `lost` and records it, until it is cancelled.
+    """Adds the lost time of each tick to `lost` and records it, until it is cancelled.
 
-    `waits` returns counters of seconds. The delay of the tick itself is one more wait.
+    `waits` returns counters of seconds.
     """
-    before = waits()
+    before, then_s = waits(), time.monotonic()
     while True:
-        due_s = time.monotonic() + TICK_S
         await asyncio.sleep(TICK_S)
         after, now_s = waits(), time.monotonic()
-        lost_s = max([now_s - due_s, *(after[key] - before[key] for key in after if key in before)])
-        before = after
+        waited_s = max((after[key] - before[key] for key in after if key in before), default=0)
+        lost_s = lost_of(now_s - then_s, waited_s)
+        before, then_s = after, now_s
         if lost_s > NEGLIGIBLE_S:
             lost.add(now_s - lost_s, now_s)
             record(history.Starved(at_s=now_s, began_s=now_s - lost_s))

@@ -23,15 +23,17 @@ from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
 from rendezvous_raft.lab.stores.process import find_program
 
 RULES = Path(__file__).parents[2] / "deploy/prometheus/rules/rendezvous.yml"
+GROUPS = ("rendezvous-cluster", "rendezvous-writes", "rendezvous-node")
 
 
 def present_rules() -> list[dict[str, Any]]:
-    """Returns the shipped alert rules that describe the present.
+    """Returns the shipped alert rules that describe the present state of members.
 
     A rule over the last minutes would still blame a member for an earlier fault of the run.
     """
     groups = yaml.safe_load(RULES.read_text("utf-8"))["groups"]
-    return [rule for group in groups for rule in group["rules"] if "[" not in rule["expr"]]
+    rules = (rule for group in groups if group["name"] in GROUPS for rule in group["rules"])
+    return [rule for rule in rules if "[" not in rule["expr"]]
 
 
 def blamed_by(alerts: Iterable[Mapping[str, str]], names: Sequence[str]) -> dict[str, str]:
@@ -54,8 +56,8 @@ class Signals:
         self._prometheus = f"{LOOPBACK}:{free_ports(1)[0]}"
 
     @contextmanager
-    def run_prometheus(self) -> Iterator[int]:
-        """Runs Prometheus with the rules, and yields its pid."""
+    def run_prometheus(self) -> Iterator[None]:
+        """Runs Prometheus with the rules until the block ends."""
         labels = {"role": "node", "cluster": "chaos"}
         targets = [
             {"targets": [node.http_address], "labels": labels | {"node": node.name}}
@@ -83,7 +85,7 @@ class Signals:
                 subprocess.Popen(command, stderr=log) as process,
             ):
                 try:
-                    yield process.pid
+                    yield
                 finally:
                     process.kill()
 

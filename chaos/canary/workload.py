@@ -65,8 +65,10 @@ class CanaryWorkload:
         stack.callback(structlog.configure, **structlog.get_config())
         structlog.configure(logger_factory=structlog.WriteLoggerFactory(log))
         self._signals = signals = Signals(stage)
-        waits = partial(self._waits, stack.enter_context(signals.run_prometheus()))
-        meter = asyncio.create_task(record_starvation(waits, self._lost, stage.history.record))
+        stack.enter_context(signals.run_prometheus())
+        meter = asyncio.create_task(
+            record_starvation(self._waits, self._lost, stage.history.record)
+        )
         stack.push_async_callback(_cancel, [meter])
         self._client = await stack.enter_async_context(connect(stage.nodes, stage.nodes.names))
         self._callers = [Callers(stage, name) for name in stage.nodes.names]
@@ -77,8 +79,8 @@ class CanaryWorkload:
         for one in self._callers:
             self._repeat(CALL_PAUSE_S, one.write, one.track, one.watch)
             self._repeat(0, one.wait)
-            self._repeat(LOOK_PAUSE_S / 2, one.probe)
-        self._repeat(LOOK_PAUSE_S, signals.readiness, signals.health, signals.alerts)
+            self._repeat(LOOK_PAUSE_S / 2, one.probe, always=False)
+        self._repeat(LOOK_PAUSE_S, signals.readiness, signals.health, signals.alerts, always=False)
         self._repeat(1, self._write)
 
     async def drain(self) -> None:
@@ -99,11 +101,16 @@ class CanaryWorkload:
     async def _close_callers(self) -> None:
         await asyncio.gather(*(client.close() for one in self._callers for client in one.clients))
 
-    def _repeat(self, pause_s: float, *steps: Callable[[], Awaitable[None]]) -> None:
+    def _repeat(
+        self, pause_s: float, *steps: Callable[[], Awaitable[None]], always: bool = True
+    ) -> None:
+        """Runs each step in a loop. Without `always`, it skips short faults, which excuse all."""
+
         async def loop(step: Callable[[], Awaitable[None]]) -> None:
             while not self._is_draining:
                 await self._stage.traffic.wait()
-                await step()
+                if always or not self._stage.short_faults:
+                    await step()
                 await asyncio.sleep(pause_s)
 
         self._loops.extend(asyncio.create_task(loop(step)) for step in steps)
@@ -162,12 +169,12 @@ class CanaryWorkload:
             await asyncio.sleep(TICK_S)
         return True
 
-    def _waits(self, prometheus_pid: int) -> dict[str, float]:
-        """Returns how long the threads of the run have waited for a CPU or for the real disk."""
+    def _waits(self) -> dict[str, float]:
+        """Returns how long the harness and the nodes have waited for a CPU or the real disk."""
         nodes = self._stage.nodes
         pids = [one.pid for one in map(nodes.cluster.process, nodes.names) if one.running]
         disks = {name: hooks.disk_wait_s for name, hooks in self._stage.hooks.items()}
-        return cpu_waits([os.getpid(), prometheus_pid, *pids]) | disks
+        return cpu_waits([os.getpid(), *pids]) | disks
 
 
 async def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import threading
 from dataclasses import replace
 
 import pytest
@@ -151,8 +150,16 @@ def test_net_time_is_what_no_span_covers(seed):
         assert Spans(spans).net_s(*whole) == len(free)
 
 
-def test_the_kernel_counts_the_waits_of_each_thread():
-    assert starvation.cpu_waits([-1, os.getpid()])[str(threading.get_native_id())] > 0
+@pytest.mark.parametrize(
+    ("tick_s", "waited_s", "lost_s"),
+    [(0.5, 0, 0), (0.5, 0.3, 0.3), (0.6, 0, 0.1), (0.5, 0.4, 0.5), (0.7, 0, 0.7), (0.5, 3, 3)],
+)
+def test_an_overloaded_tick_leaves_no_net_time(tick_s, waited_s, lost_s):
+    assert starvation.lost_of(tick_s, waited_s) == pytest.approx(lost_s)
+
+
+def test_the_kernel_counts_the_waits_of_a_process():
+    assert starvation.cpu_waits([-1, os.getpid()])[str(os.getpid())] > 0
 
 
 async def test_the_thread_that_waited_longest_decides(monkeypatch):
@@ -179,4 +186,4 @@ def test_an_alert_blames_its_node_or_the_whole_cluster():
     assert signals.blamed_by([alert | {"region": "eu"}], NODES) == {}
     names = {rule["alert"] for rule in signals.present_rules()}
     assert names >= {"RendezvousMembersDown", "RendezvousNoLeader"}
-    assert "RendezvousProposalsFailing" not in names
+    assert not names & {"RendezvousProposalsFailing", "RendezvousMonitorMissing"}
