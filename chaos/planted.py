@@ -190,13 +190,43 @@ BUGS = {
         hold_s=(6, 7),
         seconds=20,
     ),
+    "outage-drops-branches": Bug(
+        summary="the SDK drops a background registration whose call has found no leader",
+        file="client/batches.py",
+        right="if _is_temporary(error):",
+        wrong="if False:",
+        shows_as=("dropped",),
+        workload="canary",
+        faults=("lose-quorum",),
+        seconds=20,
+    ),
+    "monitor-stays-cut-off": Bug(
+        summary="a node that is cut off keeps its subscriptions",
+        file="node/housekeeping.py",
+        right="self._subscriptions.end_if_cut_off()",
+        wrong="pass",
+        shows_as=("no progress",),
+        workload="canary",
+        faults=("lose-link",),
+        seconds=20,
+    ),
+    "hung-disk-is-healthy": Bug(
+        summary="a node that waits for its disk finds nothing wrong with itself",
+        file="replication/raft/status.py",
+        right="    if store.read_only is not None:\n",
+        wrong="    if store.pending_s:\n        return None\n    if store.read_only is not None:\n",
+        shows_as=("false health",),
+        workload="canary",
+        faults=("hung-leader-disk",),
+        seconds=20,
+    ),
 }
 
 
 def run(bug: Bug, directory: Path, seed: int, *, plant: bool) -> tuple[str, dict[str, int]]:
     """Runs the harness on a copy of the source. Returns the verdict and the violations."""
     source = directory / "source"
-    for package in (PACKAGE, "chaos"):
+    for package in (PACKAGE, "chaos", "deploy/prometheus"):
         shutil.copytree(ROOT / package, source / package)
     if plant:
         (source / PACKAGE / bug.file).write_text(bug.patched(), "utf-8")
