@@ -1,0 +1,146 @@
+"""Runs an installed application on PostgreSQL, plain or with the commands of the README."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psycopg
+import pytest
+from support.waiting import until_sync
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+INSTALLED = ROOT / "build" / "applications"
+PATIENCE_S = 900
+PRIMARY, REPLICA = "eu", "us"
+
+
+def install_rendezvous(name):
+    """Installs this checkout beside an application, and changes none of the pinned versions."""
+    if not (INSTALLED / ".installed").exists():
+        pytest.skip("the applications are not installed; run scripts/install_applications")
+    command = [INSTALLED / "tools" / "bin" / "uv", "pip", "install", "--quiet", "--system-certs"]
+    command += ["--python", INSTALLED / name, "--reinstall-package", "rendezvous-raft"]
+    command += ["--constraints", HERE / "requirements" / f"{name}.txt"]
+    subprocess.run([*command, "--build-constraints", "constraints.txt", "."], cwd=ROOT, check=True)
+
+
+class Postgres:
+    """A primary and its streaming replica. Applications use the role `app`, which is no superuser.
+
+    The event loop carries the replication, so call the methods in another thread.
+    """
+
+    def __init__(self, store, directory):
+        self.store, self._directory = store, directory
+        self.ask(PRIMARY, "CREATE ROLE app LOGIN CREATEDB")
+        self.configure(PRIMARY, synchronous_commit="remote_apply", log_connections="on")
+        self.configure(REPLICA, log_connections="on")
+
+    def url(self, server, database):
+        address = self.store.url(server).partition("@")[2].partition("/")[0]
+        return f"postgresql://app@{address}/{database}"
+
+    def ask(self, server, statement):
+        with psycopg.connect(self.store.url(server), autocommit=True) as connection:
+            cursor = connection.execute(statement)
+            return [row[0] for row in cursor] if cursor.description else []
+
+    def configure(self, server, **settings):
+        for name, value in settings.items():
+            self.ask(server, f"ALTER SYSTEM SET {name} = '{value}'")
+        self.ask(server, "SELECT pg_reload_conf()")
+
+    def make_replica_healthy(self):
+        """Lets each commit wait until the replica shows it, so that no read is ever late."""
+        self.ask(REPLICA, "SELECT pg_wal_replay_resume()")
+        self.configure(PRIMARY, synchronous_standby_names="*")
+        self._wait_for(PRIMARY, "SELECT sync_state FROM pg_stat_replication", "sync")
+
+    def make_replica_stuck(self):
+        """Stops the replay. The replica stays connected, and answers queries."""
+        self.configure(PRIMARY, synchronous_standby_names="")
+        self.ask(REPLICA, "SELECT pg_wal_replay_pause()")
+        self._wait_for(REPLICA, "SELECT pg_get_wal_replay_pause_state()", "paused")
+
+    def connections(self, server):
+        """Returns how many connections applications have opened so far."""
+        log = (self._directory / server / "server.log").read_text()
+        return log.count("connection authorized: user=app ")
+
+    def _wait_for(self, server, query, state):
+        until_sync(lambda: self.ask(server, query) == [state], f"the replica is {state}")
+
+
+class Installation:
+    """An application with its own directory, and a database that has the name of the directory."""
+
+    def __init__(self, name, directory, postgres, *, template="template0"):
+        directory.mkdir()
+        postgres.ask(PRIMARY, f"CREATE DATABASE {directory.name} OWNER app TEMPLATE {template}")
+        self.directory = directory
+        self.primary_url = postgres.url(PRIMARY, directory.name)
+        self.replica_url = postgres.url(REPLICA, directory.name)
+        self.variables = {
+            "PATH": f"{INSTALLED / name / 'bin'}{os.pathsep}{os.environ['PATH']}",
+            "HOME": str(directory),
+            "PYTHONPATH": str(HERE / "additions"),
+            "PYTHONHASHSEED": "0",  # Pages may show sets.
+            "PYTHONUNBUFFERED": "1",
+            "PRIMARY_URL": self.primary_url,
+            "REPLICA_URL": self.replica_url,
+        }
+        self._launcher = []
+        self._log = directory / "output.log"
+
+    def protect(self):
+        """Follows the README. Later commands start with `rendezvous run`."""
+        self.run("rendezvous init --standalone --apply-schema", self.primary_url)
+        self.run("rendezvous doctor", self.primary_url, self.replica_url)
+        self._log.unlink()
+        self._launcher = ["rendezvous", "run"]
+
+    def output(self):
+        return self._log.read_text(errors="replace")
+
+    def run(self, line, *arguments, statuses=(0,)):
+        with self.start(line, *arguments) as process:
+            assert process.wait(PATIENCE_S) in statuses, f"`{line}` has failed"
+
+    @contextmanager
+    def start(self, line, *arguments):
+        """Runs a command during the block. An error of the block gets the end of the output."""
+        with self._log.open("a") as log:
+            process = subprocess.Popen(
+                [*self._launcher, *line.split(), *arguments],
+                cwd=self.directory,
+                env=self.variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        try:
+            yield process
+        except Exception as error:
+            if not hasattr(error, "__notes__"):
+                error.add_note(f"The end of {self._log}:\n{self.output()[-4_000:]}")
+            raise
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+
+def wait_until_listening(process, port):
+    def listens():
+        assert process.poll() is None, f"{process.args} has ended"
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    until_sync(listens, f"{process.args} listens", timeout_s=PATIENCE_S)

@@ -1,0 +1,209 @@
+"""How each application is set up and started, and what a user does in it."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from installations import PATIENCE_S
+from support.waiting import until_sync
+
+GUNICORN = "gunicorn --bind 127.0.0.1:{port} --timeout 0"
+UVICORN = "uvicorn --host 127.0.0.1 --port {port} --timeout-keep-alive 900"
+PASSWORD = "only-for-tests"  # noqa: S105
+
+
+@dataclass(frozen=True)
+class Addresses:
+    port: int
+    """Where the application listens."""
+    cache: str
+    """A Redis whose connections are counted."""
+    broker: str
+    """A Redis for Celery, which opens connections at times of its own."""
+
+
+class Application:
+    name: str
+    set_up: tuple[str, ...]
+    """The commands that create the tables and the first rows."""
+    commands: tuple[str, ...]
+    """The workers, and then the web server."""
+    varying: tuple[str, ...] = ()
+    """Patterns for the times and random values in its pages."""
+
+    def settings(self, installation, addresses):
+        """Returns the variables that configure the application."""
+        raise NotImplementedError
+
+    def log_in(self, browser):
+        """Does what a user does once."""
+
+    def visit(self, browser, word):
+        """Writes, and yields the responses to reads that should all show the word."""
+        raise NotImplementedError
+
+
+class Pretix(Application):
+    name = "pretix"
+    set_up = ("python -m pretix_event",)
+    commands = (
+        "celery -A pretix.celery_app worker --concurrency 1 --without-mingle --without-gossip",
+        f"{GUNICORN} pretix.wsgi",
+    )
+    varying = (
+        r'name="csrfmiddlewaretoken" value="\w+"',
+        r'data-(now|expires|max-expiry-extend)="[^"]*"',
+        r"reserved for you for\s+\d+",
+        r"\s\d\d:\d\d\s",  # the time left for the cart
+        r"theme\.css\?version=[\w-]+",
+    )
+
+    def settings(self, installation, addresses):
+        return {
+            "DJANGO_SETTINGS_MODULE": "pretix_settings",
+            "PRETIX_CONFIG_FILE": "none",
+            "PRETIX_PRETIX_URL": f"http://127.0.0.1:{addresses.port}",
+            "PRETIX_DJANGO_SECRET": PASSWORD,
+            "PRETIX_DATABASE_BACKEND": "postgresql",
+            "PRETIX_DATABASE_NAME": installation.directory.name,
+            "PRETIX_DATABASE_USER": "app",
+            "PRETIX_DATABASE_HOST": "127.0.0.1",
+            "PRETIX_DATABASE_PORT": str(urlsplit(installation.primary_url).port),
+            "PRETIX_REPLICA_PORT": str(urlsplit(installation.replica_url).port),
+            "PRETIX_REDIS_LOCATION": addresses.cache,
+            "PRETIX_CELERY_BROKER": addresses.broker,
+            "PRETIX_CELERY_BACKEND": addresses.broker,
+        }
+
+    def visit(self, browser, word):
+        def create(kind, **fields):
+            path = f"/api/v1/organizers/hall/events/concert/{kind}/"
+            response = browser.post(path, json=fields, headers={"Authorization": "Token office"})
+            return accepted(response).json()["id"]
+
+        def page_after_task():
+            page = browser.get(waiting.url)
+            return "async_id" not in page.url.params and page
+
+        item = create("items", name={"en": word}, default_price="12.00")
+        create("quotas", name=word, size=None, items=[item])
+        yield (shop := browser.get("/hall/concert/"))
+        yield browser.get("/hall/concert/widget/product_list", params={"visit": item})
+        # A task reads the new product, and puts it into the cart.
+        form = {f"item_{item}": "1", **hidden_field(shop, "csrfmiddlewaretoken")}
+        waiting = accepted(browser.post("/hall/concert/cart/add", data=form))
+        if "async_id" in waiting.url.params:
+            until_sync(page_after_task, "the task has ended", timeout_s=PATIENCE_S)
+        yield browser.get("/hall/concert/checkout/questions/")
+
+
+class FitTrackee(Application):
+    name = "fittrackee"
+    set_up = (
+        "ftcli db upgrade",
+        f"ftcli users create ada --email ada@example.com --password {PASSWORD}",
+    )
+    commands = (f"{GUNICORN} replica_routing:fittrackee()",)
+    varying = (
+        r'"(workout_id|id|\w+_workout)": ?"\w{22}"',
+        r'"(creation|modification)_date": ?"[^"]*"',
+    )
+
+    def settings(self, installation, addresses):
+        return {
+            "DATABASE_URL": installation.primary_url,
+            "REDIS_URL": addresses.cache,
+            "UI_URL": f"http://127.0.0.1:{addresses.port}",
+            "APP_SECRET_KEY": PASSWORD * 3,
+            "UPLOAD_FOLDER": str(installation.directory),
+        }
+
+    def log_in(self, browser):
+        user = {"email": "ada@example.com", "password": PASSWORD}
+        token = accepted(browser.post("/api/auth/login", json=user)).json()["auth_token"]
+        browser.headers["Authorization"] = f"Bearer {token}"
+
+    def visit(self, browser, word):
+        ride = {"title": word, "sport_id": 1, "duration": 3_600, "distance": 20}
+        ride["workout_date"] = f"2024-05-{len(word):02} 10:00"
+        created = accepted(browser.post("/api/workouts/no_gpx", json=ride)).json()
+        yield browser.get(f"/api/workouts/{created['data']['workouts'][0]['id']}")
+        yield browser.get("/api/workouts")
+        path = "/api/equipments"  # codespell:ignore
+        accepted(browser.post(path, json={"label": word, "equipment_type_id": 1}))
+        yield browser.get(path)
+
+
+class IHateMoney(Application):
+    name = "ihatemoney"
+    set_up = ("python -m ihatemoney.wsgi",)  # It migrates when it is loaded.
+    commands = (f"{GUNICORN} replica_routing:ihatemoney()",)
+    varying = (
+        r'name="csrf_token" type="hidden" value="[^"]*"',
+        r"/feed/[^/]*\.xml",
+        r"Added on [^\"<]*",
+        r'type="date" value="[^"]*"',
+    )
+
+    def settings(self, installation, addresses):
+        file = installation.directory / "ihatemoney.cfg"
+        file.write_text(
+            f"SQLALCHEMY_DATABASE_URI = {installation.primary_url!r}\nSECRET_KEY = {PASSWORD!r}\n"
+            "SESSION_COOKIE_SECURE = False\nMAIL_SUPPRESS_SEND = True\n"
+        )
+        return {"IHATEMONEY_SETTINGS_FILE_PATH": str(file)}
+
+    def log_in(self, browser):
+        project = {"id": "trip", "name": "trip", "contact_email": "ada@example.com"}
+        accepted(self._submit(browser, "/create", **project, password=PASSWORD))
+
+    def visit(self, browser, word):
+        accepted(self._submit(browser, "/trip/members/add", name=word, weight=1))
+        yield browser.get("/trip/settle_bills")
+        bill = {"date": "2024-05-01", "payer": 1, "payed_for": 1}
+        bill["original_currency"] = "XXX"  # tidy: allow unfinished: ISO 4217 for no currency
+        yield self._submit(browser, "/trip/add", **bill, what=word, amount=12)
+        yield browser.get("/trip/export/bills.csv")
+
+    def _submit(self, browser, path, **fields):
+        return browser.post(path, data=fields | hidden_field(browser.get(path), "csrf_token"))
+
+
+class Prefect(Application):
+    name = "prefect"
+    set_up = ("prefect server database upgrade --yes",)
+    # The lifespan starts services that open connections at times of their own.
+    commands = (f"{UVICORN} --lifespan off --factory replica_routing:prefect",)
+    varying = (r"\w{8}(-\w{4}){3}-\w{12}", r'"(created|updated)":"[^"]*"')
+
+    def settings(self, installation, addresses):
+        url = installation.primary_url.replace("://", "+asyncpg://")
+        return {
+            "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
+            "PREFECT_SERVER_DATABASE_CONNECTION_TIMEOUT": str(PATIENCE_S),
+            "PREFECT_SERVER_DATABASE_TIMEOUT": str(PATIENCE_S),
+            "PREFECT_SERVER_UI_ENABLED": "false",
+            "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
+            "DO_NOT_TRACK": "1",
+        }
+
+    def visit(self, browser, word):
+        flow = accepted(browser.post("/api/flows/", json={"name": word, "tags": ["new"]})).json()
+        yield browser.get(f"/api/flows/{flow['id']}")
+        yield browser.post("/api/flows/filter", json={})
+        accepted(browser.post("/api/variables/", json={"name": word, "value": {"sizes": [1, 2]}}))
+        yield browser.get(f"/api/variables/name/{word}")
+
+
+APPLICATIONS = [Pretix(), Prefect(), FitTrackee(), IHateMoney()]
+
+
+def accepted(response):
+    assert response.is_success, f"{response.url}: {response.status_code} {response.text[:1_000]}"
+    return response
+
+
+def hidden_field(page, name):
+    return {name: re.search(rf'name="{name}"[^>]* value="([^"]*)"', accepted(page).text)[1]}
