@@ -78,6 +78,11 @@ def _judge_error(world: World, call: Call) -> None:
         check("an error of a read is definite", definite, f"{call}: {call.facts}")
     if call.status in UNSERVED:
         return
+    if call.facts["rendezvous-code"] == "visibility_unknown":  # it names no revision
+        models = chronicle.history[call.begun_revision : call.life.revision + 1]
+        is_right = any(model.is_in_doubt(operation.request) for model in models)
+        check("only a lost request is in doubt", is_right and not operation.is_write, call)
+        return
     revision = int(call.facts["rendezvous-revision"])
     found = (call.status, call.facts["rendezvous-code"])
     if operation.is_write:
@@ -100,6 +105,7 @@ def _judge_error(world: World, call: Call) -> None:
     expected = ("NOT_FOUND", "request_not_found")
     if request in model.expired:
         expected = ("FAILED_PRECONDITION", "expired")
+        check(NOT_FOUND, not isinstance(operation, Wait) or not model.memory.has_begun, call)
     check(
         NOT_FOUND,
         request not in model.requests and found == expected,
@@ -180,9 +186,11 @@ def _judge_read(world: World, call: Call) -> None:
     _judge_freshness(world, call, revision)
     model = world.chronicle.history[revision]
     request: str = operation.request
+    has_settled = isinstance(operation, Wait) and request in model.expired
     check(
         "only what is known is answered",
-        request in model.requests or (_waited_for_more(call) and request not in model.expired),
+        (request in model.requests or has_settled or _waited_for_more(call))
+        and (isinstance(operation, Describe) or not must_fail(model, request)),
         f"{call} was answered {call.answer} although {request} is unknown at {revision}",
     )
     match operation:
@@ -203,6 +211,30 @@ def _judge_read(world: World, call: Call) -> None:
             _judge_description(call, model)
 
 
+def must_fail(model: Model, request: str) -> bool:
+    """Returns whether the service cannot know how a request has ended (G5.1, T1, T3)."""
+    return model.is_in_doubt(request) if model.memory.has_begun else request in model.expired
+
+
+def unproven(model: Model, wait: Wait) -> list[str]:
+    """Returns the required branches that are neither registered nor found by a look-up (T7)."""
+    scope, memory = wait.scope, model.memory
+    missing = model.missing(wait.request, wait.required)
+    if scope.dependants and model.is_open(wait.request):
+        return missing
+    # The ids of these tests name no service, so the wait must leave only one.
+    services = {*scope.services} or {service for service, _ in memory.announced}
+    found = [
+        name
+        for name, search in memory.searches.items()
+        if name not in model.branches
+        and services == {search.service}
+        and (regions := memory.regions_of(search.service))
+        and {*([scope.region] if scope.region else regions)} <= {*search.found}
+    ]
+    return [name for name in missing if name not in found]
+
+
 def _waited_for_more(call: Call) -> bool:
     """Returns whether a wait gave up on a registration, perhaps that of its request.
 
@@ -218,15 +250,16 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
     wait, answer = call.operation, call.answer
     assert isinstance(wait, Wait)
     request, scope = wait.request, wait.scope
-    blocking, missing = model.blocking(request, scope), model.missing(request, wait.required)
+    blocking, missing = model.blocking(request, scope), unproven(model, wait)
     received = _closes_received(world, call)
     is_known = request in model.requests and model.knows(request, scope)
-    is_early = not answer.timed_out and any(
-        may_be_early(model, scope, name, received) for name in missing
-    )
+    is_absent = request not in model.requests and request not in model.expired
+    unregistered = [*wait.required] if is_absent else model.missing(request, wait.required)
+    has_past = request in model.expired or request in model.memory.revived
+    may_have_used = not answer.timed_out and (bool(unregistered) or has_past)
     check(
         "a wait says whether its scope was ever used",
-        answer.known == (is_known or is_early),
+        answer.known == (is_known or may_have_used),
         f"{call}: {answer}",
     )
     flags = (answer.prevented_inconsistency, answer.timed_out)
@@ -264,7 +297,10 @@ def _judge_wait(world: World, call: Call, model: Model) -> None:
         f"{call} was released at {model.revision} although {[*missing, *blocking]} are open",
         meaningful=bool(model.of(request)),
     )
-    check("a wait names what is not registered", [*answer.unregistered_branches] == missing, call)
+    check(
+        "a wait names what is not registered", [*answer.unregistered_branches] == unregistered, call
+    )
+    TALLY.seen["a wait is released after the expiry"] += request in model.expired
     TALLY.seen["a wait is released before the commit"] += bool(early)
     TALLY.seen["a wait is released before the registration"] += bool(missing)
     if answer.prevented_inconsistency and not wait.patience_s:

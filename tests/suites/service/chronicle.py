@@ -17,7 +17,8 @@ from operations import Close, Register, RegisterRequest, Subscribe, Wait
 
 from chaos.benches.agreed_log import AgreedLog
 from chaos.semantics.model import Lease, Member, Model
-from chaos.semantics.reference import REMEMBERED
+from chaos.semantics.parts import parts
+from chaos.semantics.reference import REMEMBERED, Reference
 from rendezvous_raft.core import commands as c
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.results import Applied
@@ -56,7 +57,12 @@ class Chronicle:
         self.effects = [Effect(None, None, changed=False)]
         self.digests = [snapshot.digest(log.machine.state)]
         """Of the state at each revision. Empty within an entry, which is applied as a whole."""
-        self.origins: dict[bytes, Origin] = {}
+        self.origins: dict[bytes, list[Origin]] = {}
+        """Of each command. A `RegisterMany` has one for each of its registrations."""
+        self.asked: dict[int, c.LookUpBranches] = {}
+        """The look-ups by their revision."""
+        self.sought_for: list[dict[str, str]] = [{}]
+        """At each revision: the request that began the look-up of each branch."""
         self.waits: dict[str, Call] = {}
         """The wait behind each lease."""
         self.renewed: dict[str, int] = {}
@@ -72,26 +78,41 @@ class Chronicle:
     def committed(self, batch: Sequence[c.Command], _answers: Sequence[Applied]) -> None:
         """Adds the commands of an entry."""
         for command in batch:
-            before, model = self.model, self.model.copy()
-            model.revision += 1
-            origin = self.origins[command.command_id]
-            TALLY.seen["a command is in the log twice"] += command.command_id in model.answers
-            act = functools.partial(self._act, model, command, origin)
-            is_remembered = isinstance(command, REMEMBERED)
-            answer = model.once(command.command_id, act) if is_remembered else act()
-            for name in model.branches.keys() - before.branches.keys():
-                self.registrations.setdefault(name, []).append(model.revision)
-            self.history.append(model)
-            changed = model.content() != before.content()
-            self.effects.append(Effect(origin.call, answer, changed))
-        self.digests += [""] * (len(batch) - 1)
+            origins = self.origins[command.command_id]
+            is_repeated = command.command_id in self.model.answers
+            TALLY.seen["a command is in the log twice"] += is_repeated
+            if not isinstance(command, c.RegisterMany) or is_repeated:
+                self._add(command, origins[0], command.command_id)
+                continue
+            TALLY.seen["registrations share a command"] += 1
+            for place, (part, origin) in enumerate(zip(parts(command), origins, strict=True)):
+                self._add(part, origin, command.command_id + bytes(place))
+        self.digests += [""] * (len(self.history) - len(self.digests) - 1)
         self.digests.append(snapshot.digest(self.log.machine.state))
+
+    def _add(self, command: c.Command | None, origin: Origin, key: bytes) -> None:
+        """Adds one revision. None stands for a registration that was withdrawn from its command."""
+        before, model = self.model, self.model.copy()
+        model.revision += 1
+        act = functools.partial(self._act, model, command, origin)
+        is_remembered = command is None or isinstance(command, REMEMBERED)
+        answer = model.once(key, act) if is_remembered else act()
+        for name in model.branches.keys() - before.branches.keys():
+            self.registrations.setdefault(name, []).append(model.revision)
+        self.history.append(model)
+        sought_for = dict(self.sought_for[-1])
+        if isinstance(command, c.LookUpBranches):
+            self.asked[model.revision] = command
+            for wanted in command.branches:
+                sought_for.setdefault(wanted.branch_id, wanted.request_id)
+        self.sought_for.append({name: sought_for[name] for name in model.memory.searches})
+        self.effects.append(Effect(origin.call, answer, model.content() != before.content()))
 
     def registered(self, model: Model, name: str) -> int:
         """Returns the revision at which a branch of a model was registered."""
         return max(r for r in self.registrations[name] if r <= model.revision)
 
-    def _act(self, model: Model, command: c.Command, origin: Origin) -> Any:
+    def _act(self, model: Model, command: c.Command | None, origin: Origin) -> Any:
         """Does in the model what the call behind a command asks for."""
         operation = origin.call.operation if origin.call is not None else None
         match command, operation:
@@ -99,6 +120,8 @@ class Chronicle:
                 return model.register_request(operation.request)
             case c.RegisterBranches(), Register():
                 return model.register(operation.request, operation.branches)
+            case None, Register():
+                return check(BECOMES, not origin.call.in_progress, f"{origin.call} was withdrawn")
             case c.CloseBranches(), Close():
                 return self._close(model, command, operation)
             case c.BeginWait(), Wait():
@@ -117,8 +140,10 @@ class Chronicle:
                 for subscriber_id in command.subscriber_ids:
                     model.members.pop(subscriber_id, None)
                 return None
-            case c.ActivateVersion(), None:
-                model.version = max(model.version, command.version)
+            case c.ActivateVersion() | c.BeginPast() | c.AnnounceNames() | c.LookUpBranches(), _:
+                reference = Reference()  # no call spells these commands out
+                reference.model = model
+                reference._answer(command)
                 return None
             case c.Pulse(), None:
                 is_capped = 0 < command.elapsed_ms <= LIMITS.pulse_elapsed_ms_max

@@ -154,15 +154,19 @@ class Judge:
                 if (name, scope.region) not in closing
                 or scope.region not in model.branches[name][1].regions
             ]
-            missing = model.missing(request, wait.required)
+            missing = answers.unproven(model, wait)
             has_reason = (
                 any(not answers.may_be_early(model, scope, name, closing) for name in missing)
                 or still_open
-                or (is_patient and not (is_known and model.knows(request, scope)))
+                or (
+                    is_patient
+                    and request not in model.expired
+                    and not (is_known and model.knows(request, scope))
+                )
             )
             check(
                 "no wake-up is lost",
-                request not in model.expired and bool(has_reason),
+                not answers.must_fail(model, request) and bool(has_reason),
                 f"{call} sleeps at {life.revision} although nothing of it is open",
                 meaningful=bool(still_open),
             )
@@ -331,7 +335,7 @@ class Judge:
             age_ms = model.time_ms - active.time_ms
             check(
                 "an old request is dropped",
-                age_ms < ttl_ms or request in waited_for,
+                age_ms < ttl_ms or request in waited_for or request in model.memory.overdue,
                 f"{request}, last active {age_ms} ms ago",
             )
         for request, expired in model.expired.items():

@@ -32,6 +32,7 @@ from script import Script
 from support.line_machine import LineMachine
 
 from chaos.semantics.model import Branch, Lease, Model, Scope
+from rendezvous_raft.replication.codec import COMMAND_VERSION
 
 T = TypeVar("T")
 
@@ -84,6 +85,8 @@ mutual_scopes = st.one_of(
 places = st.sampled_from([*REGIONS, *REGIONS, "", "all"])
 patience = st.sampled_from([0.0, 0.0, 0.0, 1.0, 3.0])
 timeouts = st.sampled_from([30.0, 1.0, 5.0])
+versions = st.sampled_from([COMMAND_VERSION] * 2 * COMMAND_VERSION + [*range(1, COMMAND_VERSION)])
+"""Mostly the newest. A cluster has an older one during an upgrade."""
 how_fresh = st.sampled_from(["", "", "session", "future", "local"])
 
 
@@ -235,10 +238,16 @@ class Service(LineMachine):
 
     # Writes
 
-    @initialize(begun=st.lists(st.tuples(requests, shapes), max_size=4), version=st.integers(1, 2))
-    def begin(self, begun: list[tuple[str, Branch]], version: int) -> None:
+    @initialize(
+        begun=st.lists(st.tuples(requests, shapes), max_size=4),
+        version=versions,
+        is_alone=st.sampled_from([False, False, False, True]),
+    )
+    def begin(self, begun: list[tuple[str, Branch]], version: int, is_alone: bool) -> None:
         """Registers something that the first steps can use."""
         self.do(f"version {version}")
+        if is_alone:
+            self.do("calls travel alone")
         for name, (chosen, shape) in zip(BRANCHES, begun, strict=False):
             known = [other for other, (owner, _) in self.contents.items() if owner == chosen]
             parent = known[0] if shape.parent and known else ""
@@ -272,6 +281,21 @@ class Service(LineMachine):
             self.content(request, name, shape if name == first else below)
         batch = tuple(self.contents[name][1] for name in several)
         self.call(node, Register(request, batch))
+
+    @rule(node=some, calls=st.lists(st.tuples(requests, names, shapes), min_size=2, max_size=3))
+    def register_together(self, node: int, calls: list[tuple[str, str, Branch]]) -> None:
+        """Calls of one batch share a command, but each has its own result (W7)."""
+        self.register_at_once(node, calls)
+
+    @rule(node=some, owners=st.permutations(REQUESTS), shape=shapes)
+    def register_series(self, node: int, owners: list[str], shape: Branch) -> None:
+        """Calls that differ only in their ids travel as one item (W7.4)."""
+        calls = [(one, f"s{at}", shape) for at, one in enumerate(owners, len(self.contents))]
+        self.register_at_once(node, calls)
+
+    def register_at_once(self, node: int, calls: list[tuple[str, str, Branch]]) -> None:
+        at, contents = self.pick(self.living, node), [self.content(*one) for one in calls]
+        self.do(" & ".join(f"{at}: {Register(request, (one,))}" for request, one in contents))
 
     @precondition(lambda self: self.contents)
     @rule(node=some, which=some, shape=shapes, elsewhere=st.booleans())
@@ -381,6 +405,18 @@ class Service(LineMachine):
         close = Close(((name, region),), patience_s=5.0)
         wait = Wait(request, scope._replace(region=region), required=(name,))
         self.do(f"{at}: {close} & {at}: {wait}")
+
+    @precondition(lambda self: self.unused)
+    @rule(node=some, request=requests, shape=shapes, region=regions, arrives=st.booleans())
+    def look_up(self, node: int, request: str, shape: Branch, region: str, arrives: bool) -> None:
+        """A monitor finds a branch whose registration is lost, or very late (T7)."""
+        request, branch = self.content(request, self.unused[0], shape)
+        self.call(node, Subscribe(branch.service, region))
+        self.call(node, Wait(request, Scope((branch.service,), region), required=(branch.name,)))
+        self.do("2 s pass")
+        self.call(node + 1, Close(((branch.name, region),)))
+        if arrives:
+            self.register_at_once(node, [(request, branch.name, shape), (request, "b1", shape)])
 
     @rule(node=some, request=requests, scope=scopes, fresh=how_fresh)
     def check(self, node: int, request: str, scope: Scope, fresh: str) -> None:

@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import grpc
 from operations import Operation
 from support.cluster import node_over
+from support.execute_stream import Stream
 
 from chaos.benches.agreed_log import AgreedLog, LogReplicator
 from chaos.benches.fake_clock import WALL_BEGIN_MS
@@ -82,6 +84,8 @@ class Call:
     ended_s: float = 0.0
     ended_step: int = 0
     task: asyncio.Task[None] | None = None
+    is_gathered: bool = False
+    """Whether it is a registration on a stream that no command has been traced to yet."""
     in_flight: list[c.Command] = field(default_factory=list)
     """Commands that it has proposed and that are not answered."""
 
@@ -162,7 +166,7 @@ class Clock:
 class Member(LogReplicator):
     """Reports which call proposes what."""
 
-    proposed: Callable[[str, c.Command, Call | None], None]
+    proposed: Callable[[str, c.Command, Call | None], list[Call]]
     has_installed = False
     """Whether it has installed a snapshot, which may have hidden answers to its proposals."""
 
@@ -171,13 +175,17 @@ class Member(LogReplicator):
         super().install()
 
     def submit(self, commands, **options):
-        (command,), call = commands, CALL.get()
-        self.proposed(self.name, command, call)
+        callers = [self.proposed(self.name, command, CALL.get()) for command in commands]
         submitted = super().submit(commands, **options)
-        if call is not None:
-            call.in_flight.append(command)
-            submitted.answer.add_done_callback(lambda _: call.in_flight.remove(command))
+        for command, calls in zip(commands, callers, strict=True):
+            for call in calls:
+                call.in_flight.append(command)
+                submitted.answer.add_done_callback(partial(_answered, call, command))
         return submitted
+
+
+def _answered(call: Call, command: c.Command, _answer: object) -> None:
+    call.in_flight.remove(command)
 
 
 @dataclass(eq=False)
@@ -189,6 +197,9 @@ class Life:
     engine: Member
     node: Node
     methods: dict[str, Any]
+    execute: Callable[..., Any]
+    stream: Stream | None = None
+    """All clients of the node share it, like the threads of an application."""
     alive: bool = True
     drained: bool = False
 
@@ -202,9 +213,10 @@ def start_node(
     name: str,
     loop: ProcessLoop,
     ids: IdSource,
-    proposed: Callable[[str, c.Command, Call | None], None],
+    proposed: Callable[[str, c.Command, Call | None], list[Call]],
+    calls: Sequence[Call],
 ) -> Life:
-    """Starts a node on its own event loop."""
+    """Starts a node on its own event loop. The number of a call is its sequence on a stream."""
     clock = Clock(loop)
     engine = Member(log, name, clock=clock, limits=LIMITS, post=loop.post)
     engine.proposed = proposed
@@ -217,4 +229,14 @@ def start_node(
         for method, rpc in rpcs.items()
     }
     loop.post(lambda: loop.create_task(node.open()))
-    return Life(name, loop, engine, node, methods)
+
+    async def traced(method: Any, request: Any, item: Any) -> Any:
+        CALL.set(calls[item.sequence - 1])
+        return await method(request, item)
+
+    execute = rpcs["Execute"].method
+    operations = execute.__self__.operations
+    for kind, one in operations.items():
+        rpc = replace(one.rpc, method=partial(traced, one.rpc.method))
+        operations[kind] = replace(one, rpc=rpc)
+    return Life(name, loop, engine, node, methods, execute)

@@ -108,7 +108,8 @@ class Register(Operation):
             message = pb.RegisterBranchesRequest(request_id=self.request, branches=specs)
         else:
             message = pb.RegisterBranchRequest(request_id=self.request, branch=specs[0])
-        message.await_registration.FromMilliseconds(round(self.patience_s * 1000))
+        if self.patience_s:
+            message.await_registration.FromMilliseconds(round(self.patience_s * 1000))
         return message
 
     def __str__(self) -> str:
@@ -147,7 +148,8 @@ class Close(Operation):
             message = pb.CloseBranchesRequest(closes=specs)
         else:
             message = pb.CloseBranchRequest(close=specs[0])
-        message.await_registration.FromMilliseconds(round(self.patience_s * 1000))
+        if self.patience_s:
+            message.await_registration.FromMilliseconds(round(self.patience_s * 1000))
         return message
 
     def __str__(self) -> str:
@@ -317,8 +319,11 @@ def branch_message(branch: Branch) -> pb.BranchSpec:
 
 
 def locator_of(name: str) -> bytes:
-    """Returns the locator that every branch of this name is registered with."""
-    return f"at {name}".encode()
+    """Returns the locator that every branch of this name is registered with.
+
+    Names that begin with `s` share one, so that their registrations can form a series.
+    """
+    return b"shared" if name.startswith("s") else f"at {name}".encode()
 
 
 def scope_message(scope: Scope) -> types_pb2.Scope:

@@ -12,12 +12,13 @@ from typing import Any
 import pytest
 
 from rendezvous_raft import errors
+from rendezvous_raft.core import batches
 from rendezvous_raft.core.commands import CloseBranches, Pulse, RegisterBranches
 from rendezvous_raft.core.events import WaitLeaseEnded, WaitLeaseRenewed
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answers
 from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, CloseOutcome
-from rendezvous_raft.node import parked_waits
+from rendezvous_raft.node import absence, parked_waits
 from rendezvous_raft.node.admission import Admission
 from rendezvous_raft.node.conditions import Condition, EarlyReleases, Wakes
 from rendezvous_raft.node.expiry import Expiry
@@ -25,6 +26,7 @@ from rendezvous_raft.node.leases import Lease, LeaseKeeper
 from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.subscriptions import Subscriptions
+from rendezvous_raft.node.writes import Write
 from rendezvous_raft.replication.group_commit import GroupCommit
 from rendezvous_raft.types import Consistency
 
@@ -189,13 +191,14 @@ def leaver_of_a_group_has_no_heir(patch: pytest.MonkeyPatch) -> None:
 
 
 def expired_is_read_as_nothing_open(patch: pytest.MonkeyPatch) -> None:
-    """Answers waits for an expired request as if nothing of it were open (G5.1)."""
+    """Answers waits for an expired request as if nothing of it were open (G5.1, T3)."""
     original = Condition._is_over_without_request
 
     def is_over_without_request(self: Any, state: Any) -> bool:
         return self.request_id in state.expired_requests or original(self, state)
 
     patch.setattr(Condition, "_is_over_without_request", is_over_without_request)
+    patch.setattr(absence, "doubt_of_caller", lambda *_: None)
 
 
 def waited_for_requests_expire(patch: pytest.MonkeyPatch) -> None:
@@ -249,6 +252,22 @@ def cancelled_writes_keep_their_place(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Admission, "proposal_ended", proposal_ended)
 
 
+def batches_mix_up_their_shapes(patch: pytest.MonkeyPatch) -> None:
+    """Gives all branches of a service in a batch the regions of the first (W7)."""
+    patch.setattr(batches, "_shape_of", lambda branch: branch.service)
+
+
+def series_mix_up_their_requests(patch: pytest.MonkeyPatch) -> None:
+    """Registers the branches of a series in each other's requests (W7.4)."""
+    repeat = batches.repeat
+    patch.setattr(batches, "repeat", lambda first, owners, ids: repeat(first, owners[::-1], ids))
+
+
+def one_cancellation_ends_a_batch(patch: pytest.MonkeyPatch) -> None:
+    """Gives up all registrations of a command when one caller leaves (G7)."""
+    patch.setattr(Write, "give_up", lambda self, place: self.answer.cancel())
+
+
 PLANTS: tuple[tuple[Plant, str], ...] = (
     (close_is_acknowledged_and_not_proposed, "an acknowledged write is"),
     (branches_wake_no_wait, "no wake-up is lost"),
@@ -271,5 +290,8 @@ PLANTS: tuple[tuple[Plant, str], ...] = (
     (late_proposals_are_definite, "what definitely did not happen has no effect"),
     (required_branches_are_not_waited_for, "a wait that was released was right"),
     (branch_blocks_until_it_is_closed_everywhere, "no wake-up is lost"),
+    (batches_mix_up_their_shapes, "the state is as the model says"),
+    (series_mix_up_their_requests, "a call becomes the command"),
+    (one_cancellation_ends_a_batch, "what has ended leaves nothing behind"),
     (cancelled_writes_keep_their_place, "what has ended leaves nothing behind"),
 )

@@ -1,6 +1,7 @@
 """Performs the lines of an example: calls by clients, time, and faults.
 
-    version 2                               the cluster may use commands of version 2
+    version 2                               as the first line: not the newest version of commands
+    calls travel alone                      from here on, no call uses `Execute`
     n1: open b1 service=post request=r1     a call to a node (see `operations`); also within=2, its
                                             deadline in seconds
     n1: cancel wait request=r1 timeout=30   the client cancels the oldest call with this line
@@ -73,6 +74,8 @@ class Script:
             case ["version", version]:
                 log.command_version = int(version)
                 return PULSE_S  # until the leader activates it
+            case ["calls", "travel", "alone"]:
+                world.uses_streams = False
             case [seconds, "s", "pass"]:
                 return float(seconds)
             case ["the", "leader", "stops", "committing"]:

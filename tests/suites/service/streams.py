@@ -117,7 +117,7 @@ def _judge_stream(world: World, call: Call) -> None:
     call.judged = len(events)
     for event in news:
         _judge_event(world, call, event)
-        if event.kind == OPEN:
+        if event.kind == OPEN and event.locator:
             call.opened[event.branch_id] = None
     _judge_order(world, call, news)
 
@@ -152,7 +152,10 @@ def _judge_event(world: World, call: Call, event: Any) -> None:
     """An event must say what was registered or closed at its revision."""
     kind, name, revision = event.kind, event.branch_id, event.revision
     before, after = world.chronicle.history[revision - 1 : revision + 1]
-    if kind == OPEN:
+    if name in {**before.memory.searches, **after.memory.searches} and not event.locator:
+        TALLY.seen["a monitor hears of a look-up"] += 1
+        fits = Due(kind, name, event.request_id, revision) in _due(world, call.operation, revision)
+    elif kind == OPEN:
         owner, branch = after.branches.get(name, ("", None))
         fits = (
             branch is not None
@@ -178,7 +181,7 @@ def _judge_order(world: World, call: Call, news: list[Any]) -> None:
     found = [
         Due(event.kind, event.branch_id, event.request_id, event.revision)
         for event in news
-        if event.kind == CLOSED or not operation.group
+        if event.kind == CLOSED or not operation.group or not event.locator
     ]
     due = call.due
     while call.followed < call.life.revision:
@@ -210,12 +213,17 @@ def _judge_order(world: World, call: Call, news: list[Any]) -> None:
 def _due(world: World, operation: Subscribe, revision: int) -> list[Due]:
     """Returns the events of a revision for a subscriber."""
     before, after = world.chronicle.history[revision - 1 : revision + 1]
-    opened = [
-        Due(OPEN, name, request, revision)
-        for name, (request, branch) in after.branches.items()
-        if name not in before.branches and not operation.group and _concerns(operation, branch)
-    ]
-    closed = {
+    asked, ended = _due_of_look_ups(world, operation, revision)
+    opened: list[Due] = []
+    for name, (request, branch) in after.branches.items():
+        if name in before.branches:
+            continue
+        opened += [ended.pop(name)] if name in ended else []
+        if _concerns(operation, branch) and not operation.group:
+            opened.append(Due(OPEN, name, request, revision))
+        if _concerns(operation, branch) and not after.is_open_in(branch, operation.region):
+            opened.append(Due(CLOSED, name, request, revision))  # a look-up had found it
+    closed = ended | {
         name: Due(CLOSED, name, before.branches[name][0], revision)
         for name, place in before.open
         if (name, place) not in after.open
@@ -228,10 +236,38 @@ def _due(world: World, operation: Subscribe, revision: int) -> list[Due]:
         order = [
             name
             for (name, region), outcome in answer.items()
-            if outcome.word == "closed" and region in (EVERYWHERE, "all", operation.region)
+            if outcome.word == "closed"
+            and (
+                region in (EVERYWHERE, "all", operation.region) or (name, EVERYWHERE) in before.open
+            )
         ]
         closed = {name: closed[name] for name in order if name in closed}
-    return [*opened, *closed.values()]
+    return [*asked, *opened, *closed.values()]
+
+
+def _due_of_look_ups(
+    world: World, operation: Subscribe, revision: int
+) -> tuple[list[Due], dict[str, Due]]:
+    """Returns the events with which look-ups begin, and those with which they end (T7)."""
+    chronicle, service, region = world.chronicle, operation.service, operation.region
+    before, after = chronicle.history[revision - 1 : revision + 1]
+    if operation.tags:
+        return [], {}
+    asked = [
+        Due(OPEN, name, chronicle.sought_for[revision][name], revision)
+        for wanted in getattr(chronicle.asked.get(revision), "branches", ())
+        if (name := wanted.branch_id) not in after.branches
+        and (search := after.memory.searches.get(name))
+        and service == wanted.service == search.service
+        and region in {*after.memory.regions_of(service)} - {*search.found}
+    ]
+    ended = {}
+    for name, search in before.memory.searches.items():
+        later = after.memory.searches.get(name)
+        is_over = not later or name in after.branches or region in {*later.found} - {*search.found}
+        if is_over and search.service == service and name not in before.branches:
+            ended[name] = Due(CLOSED, name, chronicle.sought_for[revision - 1][name], revision)
+    return asked, ended
 
 
 def _concerns(operation: Subscribe, branch: Branch) -> bool:

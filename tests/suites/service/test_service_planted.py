@@ -15,6 +15,8 @@ from machine import Service
 from planted_faults import PLANTS, Plant, branches_wake_no_wait
 from support.line_machine import TITLE, lines_of, replay, run
 
+from rendezvous_raft.replication.codec import COMMAND_VERSION
+
 SETTINGS = hypothesis.settings(max_examples=120, stateful_step_count=50, database=None)
 
 
@@ -23,6 +25,8 @@ def test_a_planted_fault_is_found(
     plant: Plant, shown_by: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = lines_of((Path(__file__).parent / f"planted/{plant.__name__}.txt").read_text("utf-8"))
+    if not lines[0].startswith("version"):
+        lines = [f"version {COMMAND_VERSION}", *lines]  # waits until the leader has activated it
     assert replay(Service, lines) is None
     plant(monkeypatch)
     found = replay(Service, lines)

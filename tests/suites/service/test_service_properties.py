@@ -15,6 +15,9 @@ WALKS_MAX = 20
 HAS_TO_BE_SEEN = {
     "a wait is released before the commit",
     "a wait is released before the registration",
+    "registrations share a command",
+    "a call on a stream that has answered a series",
+    "a monitor hears of a look-up",
     "Subscribe: subscription_overflow",
 }
 EXAMPLES = sorted((Path(__file__).parent / "examples").glob("*.txt"))

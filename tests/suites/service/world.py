@@ -8,15 +8,20 @@ import random
 from checks import TALLY, check
 from chronicle import Chronicle, Origin
 from nodes import CALL, NODES, PULSE_S, Aborted, Call, Context, Life, start_node
-from operations import Operation, Subscribe, Wait
+from operations import Operation, Register, Subscribe, Wait
+from support.execute_stream import FIELDS, Stream
 
 from chaos.benches.agreed_log import AgreedLog
 from chaos.semantics.model import Model
+from chaos.semantics.parts import parts
 from chaos.semantics.reference import model_scope
 from chaos.simulation.host import SeededIds
 from chaos.simulation.loop import ProcessLoop
 from chaos.simulation.scheduler import Scheduler
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.core import commands as c
+from rendezvous_raft.server.api.failures import status_of
 
 ELECTION_S = 1.0
 """How often leaders without a majority fall, and majorities without a leader elect one."""
@@ -28,7 +33,8 @@ class World:
     def __init__(self) -> None:
         self.scheduler = Scheduler()
         self.log = AgreedLog(list(NODES), lambda call: self.scheduler.after(0.0, call))
-        self.log.command_version = c.GROUPS_VERSION  # the highest one that the judge knows
+        self.uses_streams = True
+        """Whether calls travel on `Execute` if they can, as those of the SDK do."""
         self.chronicle = Chronicle(self.log)
         self.step = 0
         """How many steps were judged."""
@@ -106,14 +112,33 @@ class World:
             afterwards=lambda: None,
         )
         ids = SeededIds(random.Random(self._rng.getrandbits(64)))
-        return start_node(self.log, name, loop, ids, self._proposed)
+        return start_node(self.log, name, loop, ids, self._proposed, self.calls)
 
-    def _proposed(self, name: str, command: c.Command, call: Call | None) -> None:
+    def _proposed(self, name: str, command: c.Command, call: Call | None) -> list[Call]:
+        """Notes where a command comes from, and returns the calls that wait for it."""
         is_expiry = isinstance(command, c.ExpireRequests)
         waited_for = tuple(self._waited_for(name)) if is_expiry else ()
+        calls = [call]
         if isinstance(command, c.BeginWait):
-            call = self._wait_behind(name, command)
-        self.chronicle.origins[command.command_id] = Origin(name, call, waited_for)
+            calls = [self._wait_behind(name, command)]
+        elif isinstance(command, c.RegisterMany):
+            calls = [self._registration_behind(name, part) for part in parts(command)]
+        elif isinstance(command, c.RegisterBranches) and call is None:
+            calls = [self._registration_behind(name, command)]
+        self.chronicle.origins[command.command_id] = [
+            Origin(name, one, waited_for) for one in calls
+        ]
+        return [one for one in calls if one is not None]
+
+    def _registration_behind(self, name: str, command: c.RegisterBranches) -> Call | None:
+        """Returns the oldest call with these ids. A stream proposes in order, without tasks."""
+        ids = command.request_id, [one.branch_id for one in command.branches]
+        for call in self.in_progress(Register, self.lives[name]):
+            asked = call.operation
+            if call.is_gathered and (asked.request, [one.name for one in asked.branches]) == ids:
+                call.is_gathered = False
+                return call
+        return None  # the chronicle refuses a registration without a call
 
     def _wait_behind(self, name: str, lease: c.BeginWait) -> Call | None:
         """Returns a wait of a node that needs a lease. Equal waits share one."""
@@ -206,19 +231,21 @@ class World:
         self.calls.append(call)
         if isinstance(operation, Subscribe):
             self.streams.append(call)
-        life.loop.post(self._begin, call)
+        life.loop.post(self._begin, life)
         return call
 
-    def _begin(self, call: Call) -> None:
-        token = CALL.set(call)
-        call.task = call.life.loop.create_task(self._run(call))
-        CALL.reset(token)
+    def _begin(self, life: Life) -> None:
+        """Begins the new calls of a node in one turn, so that they share a batch."""
+        for call in self.in_progress(Operation, life):
+            if call.task is None:
+                token = CALL.set(call)
+                call.task = life.loop.create_task(self._run(call))
+                CALL.reset(token)
 
     async def _run(self, call: Call) -> None:
         operation = call.operation
         try:
-            method = call.life.methods[operation.method]
-            call.answer = await method(operation.message(), Context(call))
+            call.answer = await self._send(call)
         except Aborted as ended:
             call.facts = ended.facts
             self._end(call, ended.status.name)
@@ -229,6 +256,24 @@ class World:
             self._end(call, "OK")
             if operation.is_write:
                 self.acknowledged = max(self.acknowledged, call.answer.revision)
+
+    async def _send(self, call: Call) -> object:
+        operation, life = call.operation, call.life
+        if not self.uses_streams or operation.method not in FIELDS:
+            return await life.methods[operation.method](operation.message(), Context(call))
+        CALL.set(None)  # or the stream would inherit its first call
+        stream = life.stream = life.stream or Stream(life.execute, life.node.ids)
+        call.is_gathered = isinstance(operation, Register) and not operation.patience_s
+        answer = await stream.send(
+            call.number, operation.method, operation.message(), call.deadline_s
+        )
+        TALLY.seen["a call on a stream that has answered a series"] += bool(stream.shared_results)
+        if not isinstance(answer, pb.Failure):
+            return answer
+        error = error_from_failure(answer)
+        facts = {"code": error.code, "definite": error.definite, "revision": error.revision}
+        metadata = [(f"rendezvous-{name}", str(value).lower()) for name, value in facts.items()]
+        raise Aborted(status_of(error), metadata)
 
     def _end(self, call: Call, status: str) -> None:
         if call.status:

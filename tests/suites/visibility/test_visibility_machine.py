@@ -27,6 +27,7 @@ from chaos.benches.virtual_time import VirtualLoop, advance
 from rendezvous_raft import RequestExpired, RequestNotFound
 from rendezvous_raft.context import Session
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, GROUPS_VERSION
+from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.tracking import waits as reading
 
 pytestmark = pytest.mark.slow
@@ -59,7 +60,7 @@ class Process:
 
 
 class Lives(RuleBasedStateMachine):
-    version = EVIDENCE_VERSION
+    version = COMMAND_VERSION
 
     def __init__(self):
         super().__init__()
@@ -124,9 +125,19 @@ class Lives(RuleBasedStateMachine):
 
     @rule()
     def deliver_registrations(self):
+        """They leave together, as from the queue of a client, and so share commands."""
+        delayed = [one for process in self.processes for one in reversed(process.delayed)]
         for process in self.processes:
-            while process.delayed:
-                self.register(*process.delayed.pop())
+            process.delayed.clear()
+        calls = [self.loop.create_task(outcome(register())) for _, register in delayed]
+        for (write, _), call in zip(delayed, calls, strict=True):
+            write.registration = self.run(call)
+
+    @rule(first=services, second=services)
+    def serve_two_requests(self, first, second):
+        self.begin_request(False, "delayed", first)
+        self.begin_request(False, "delayed", second)
+        self.deliver_registrations()
 
     @precondition(lambda self: self.processes)
     @rule(pick=picks)
@@ -221,6 +232,14 @@ class Lives(RuleBasedStateMachine):
             self.run(self.loop.shutdown_asyncgens())
             assert not asyncio.all_tasks(self.loop)
             self.loop.close()
+
+
+def test_the_machine_takes_the_path_of_production():
+    lives = Lives()
+    lives.serve_two_requests("shop", "shop")
+    lives.teardown()
+    assert lives.world.state.version == COMMAND_VERSION
+    assert lives.world.streams[-1].shared_results == 1
 
 
 def test_a_wait_depends_on_the_data_and_not_on_the_age():

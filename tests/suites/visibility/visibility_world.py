@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from contextlib import suppress
 from functools import partial
+from itertools import count
 
 from support.cluster import JumpingClock, VirtualCluster
+from support.execute_stream import FIELDS, Stream
 
 from chaos.benches.virtual_time import advance
 from rendezvous_raft import AsyncClient, RendezvousContext, RendezvousError
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.client._errors import error_from_failure
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.context import Session, use_session
@@ -53,7 +57,16 @@ class Transport:
 
     async def send(self, call, attempt):
         world = self.world
-        served = ServedCall(world.clock.monotonic_s() + call.prepare(attempt, time.monotonic()))
+        timeout_s = call.prepare(attempt, time.monotonic())
+        if call.method.name in FIELDS:
+            sequence, stream = next(world.sequences), world.streams[-1]
+            answer = await stream.send(
+                sequence, call.method.name, call.request, timeout_s, may_delay=call.may_delay
+            )
+            if isinstance(answer, pb.Failure):
+                raise error_from_failure(answer)
+            return answer
+        served = ServedCall(world.clock.monotonic_s() + timeout_s)
         try:
             return await world.rpcs[call.method.name].method(call.request, served)
         except RendezvousError as error:
@@ -83,6 +96,9 @@ class World(VirtualCluster):
         self.markers = set()
         """The markers on the replica. They can be deleted; the data stays."""
         self.monitors = []
+        self.sequences = count(1)
+        self.streams = []
+        """One `Execute` stream for each node that has run. All clients share the last."""
         self.us = self.client()
 
     async def open(self, version=COMMAND_VERSION, services=("shop",)):
@@ -95,11 +111,16 @@ class World(VirtualCluster):
     async def close(self):
         await self.stop_monitors()
         await self.node.close()
+        for stream in self.streams:
+            stream.serving.cancel()
+            with suppress(asyncio.CancelledError):
+                await stream.serving
 
     def connect(self):
         self.reporter = FailureReporter(status=self.node.status, logger=None)
         self.rpcs = metadata_service.rpcs(self.node, reporter=self.reporter, drain=DrainSignal())
         self.rpcs |= admin_service.rpcs(self.node, self.node, None, version="")
+        self.streams.append(Stream(self.rpcs["Execute"].method, self.node.ids))
 
     def client(self, region="us", *, strict_names=False, clock_s=0):
         client = AsyncClient(ENDPOINT, region=region, retry=ONCE)
