@@ -63,6 +63,10 @@ OPTIONS_WITH_VALUES = {"-o", "--output", "--endpoints", "--tls-ca", "--tls-cert"
 def main() -> None:
     """Runs the command line."""
     command, arguments = _split(sys.argv[1:])
+    if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
+        from rendezvous_raft.cli.without_click import describe  # noqa: PLC0415
+
+        sys.exit(describe(arguments))
     if command in {"run", "init", "doctor"} and not _has_click():
         from rendezvous_raft.cli import without_click  # noqa: PLC0415
 

@@ -14,17 +14,18 @@ from dataclasses import dataclass
 
 from rendezvous_raft import AsyncClient, BranchNotFound, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
+from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
-from rendezvous_raft.monitor.primaries import OrderedPrimary, Primary, primary_types
+from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import WatchConfig
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
+from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.inputs import suggestion
 
 ANSWER_TIMEOUT_S = 10.0
-POLL_INTERVAL_S = 0.05
 START_MONITOR = (
     "start one with `rendezvous dev --monitors FILE` or `rendezvous monitor run -c FILE`"
 )
@@ -40,10 +41,16 @@ class Route:
     watches: Sequence[WatchConfig]
     """Monitors with other settings may serve further regions."""
     kind: str
-    primary: OrderedPrimary | None
+    primary: Server | None
     """None: no marker can be sent."""
     rule: object
     """What says where markers go: the rule of the application, or else the probe's settings."""
+
+    @property
+    def replicas(self) -> list[Server]:
+        """The servers that the monitors read, with the user of the monitors."""
+        urls = (url for one in self.watches for url in getattr(one.probe, "endpoints", ()))
+        return [Server(kind=self.kind, url=url) for url in urls if "://" in url]
 
 
 class Diagnosis:
@@ -80,6 +87,14 @@ class Diagnosis:
             ConfigError: See `build_probe`.
         """
         route = self._route
+        trial = route.primary and Trial(
+            route.service,
+            route.primary,
+            route.replicas,
+            route.rule,
+            for_cluster=True,
+            timeout_s=self._timeout_s,
+        )
         registers = route.primary is not None and self._monitored
         try:
             if registers:
@@ -90,24 +105,17 @@ class Diagnosis:
                     request_id=self._request_id,
                     branch_id=self._branch_id,
                 )
-            findings = [await self._write(route.primary)] if route.primary else []
+            findings = await asyncio.to_thread(trial.write, self._branch_id) if trial else []
             is_sent = any(one.result == "ok" for one in findings)
             for region in route.regions:
                 findings += await self._check_region(region, is_sent=is_sent)
+            if trial and is_sent:
+                findings += await asyncio.to_thread(trial.delete, self._branch_id)
             return findings
         finally:
             if registers:
                 with suppress(BranchNotFound):  # the registration has failed
                     await self._client.close_branch(self._branch_id, all_regions=True)
-
-    async def _write(self, primary: OrderedPrimary) -> Finding:
-        route = self._route
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                await primary.write_marker(route.service, self._branch_id, route.rule)
-        except (ProbeError, TimeoutError) as error:
-            return _explain(route.service, error, route.kind, primary.writer_rights)
-        return Finding("ok", route.service, f"wrote a marker on {primary.name}")
 
     async def _check_region(self, region: str, *, is_sent: bool) -> list[Finding]:
         subject = f"{self._route.service} in {region}"
@@ -210,9 +218,9 @@ async def check_access(watch: WatchConfig) -> list[Finding]:
         await probe.close()
 
 
-def _explain(subject: str, error: Exception, kind: str, rights: str = "") -> Finding:
-    """Names the cause of an error. `rights` are those that the call needs, if not a monitor's."""
+def _explain(subject: str, error: Exception, kind: str) -> Finding:
+    """Names the cause of a probe's error."""
     text = str(error) or f"no answer within {ANSWER_TIMEOUT_S:g} s"
-    rights = rights or primary_types().get(kind, Primary).monitor_rights
-    create = f"rendezvous monitor schema --datastore {kind} --apply --endpoint PRIMARY_URL"
-    return explain(subject, text, rights=rights, create=create)
+    listed = "the rights that the guide in docs/datastores lists"
+    rights = DATABASES[kind].reader_rights if kind in DATABASES else listed
+    return explain(subject, text, rights=rights, create=creation_command(kind, for_cluster=True))

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from rendezvous_raft import AsyncClient, RendezvousError
-from rendezvous_raft.admin.databases import DatabaseError, connected
 from rendezvous_raft.admin.diagnosis import Diagnosis, Route, announced_names
 from rendezvous_raft.admin.findings import Finding
+from rendezvous_raft.admin.libraries import check_adapters
 from rendezvous_raft.admin.rules import is_standalone
 from rendezvous_raft.admin.servers import Server
-from rendezvous_raft.admin.standalone import read_rules, without_horizon
+from rendezvous_raft.admin.standalone import read_rules
 from rendezvous_raft.instrument.automatic import RULES_FILE
 from rendezvous_raft.instrument.instrumentor import Rule
-from rendezvous_raft.monitor.primaries import OrderedPrimary, primary_types
+from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
-from rendezvous_raft.protocol.markers import DOCTOR_PREFIX
 from rendezvous_raft.settings.datastores import DATASTORES
 from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.settings.urls import normalize_url
@@ -65,7 +62,6 @@ async def try_routes(
                 findings += await Diagnosis(route, client, announced, timeout_s).run()
             except RendezvousError as error:
                 findings.append(Finding("failed", route.service, error.message))
-            findings += await asyncio.to_thread(_check_horizon, route)
         return findings
 
 
@@ -95,6 +91,7 @@ def _read_rules(
     findings, rules = read_rules(file)
     if any(one.result == "failed" for one in findings):
         return findings, []
+    findings += check_adapters(file)
     for kind, rule in rules:
         probes = {one.probe.kind for one in _watches_of(rule.service, rule.tag, watches)}
         if kind and (others := (probes & DATASTORES.keys()) - {kind}):
@@ -126,8 +123,8 @@ def _routes(
     for service, tag, rule in [*((rule.service, rule.tag, rule) for rule in rules), *others]:
         own = _watches_of(service, tag, watches)
         kind = own[0].probe.kind if own else ""
-        primary_type = _ordered(kind)
-        primary = primary_type(urls[service]) if primary_type and service in urls else None
+        is_known = kind in DATABASES and service in urls
+        primary = Server(kind=kind, url=urls[service]) if is_known else None
         if primary and primary.url.partition("://")[0] not in DATASTORES[kind].schemes:
             raise ValueError(f"the primary of {service} must be a URL of {kind}")
         regions = rule.regions if rule else list(dict.fromkeys(one.region for one in own))
@@ -142,14 +139,9 @@ def _routes(
         )
 
 
-def _ordered(kind: str) -> type[OrderedPrimary] | None:
-    found = primary_types().get(kind)
-    return found if found is not None and issubclass(found, OrderedPrimary) else None
-
-
 def _compare(route: Route, region: str | None) -> Iterator[Finding]:
     """Yields what the settings show without a connection."""
-    service, reader = route.service, _ordered(route.kind)
+    service = route.service
     if region and region not in route.regions:
         detail = f"it has no region {region}, so reads there wait for all of its regions"
         yield Finding("warning", service, detail + suggestion(region, route.regions))
@@ -159,7 +151,7 @@ def _compare(route: Route, region: str | None) -> Iterator[Finding]:
     if not route.watches:
         detail = "the monitors' settings have no [[watch]] with the service and tag of this rule"
         yield Finding("failed", service, detail, "use the same names in both files")
-    elif reader is None:
+    elif route.kind not in DATABASES:
         yield Finding("warning", service, f"no marker was sent: {route.kind} has none without data")
     elif route.primary is None:
         detail = "no marker was sent, because the primary is not known"
@@ -168,23 +160,7 @@ def _compare(route: Route, region: str | None) -> Iterator[Finding]:
         if not route.rule.serves(route.primary.name):
             detail = f"its rule does not cover {route.primary.name}, so writes are not tracked"
             yield Finding("failed", service, detail, "correct `servers` in the rule")
-        urls = (url for one in route.watches for url in getattr(one.probe, "endpoints", ()))
-        for name in (reader(url).name for url in urls if "://" in url):
+        for name in (one.name for one in route.replicas):
             if name != route.primary.name and not route.rule.serves(name):
                 detail = f"its rule does not cover {name}, so reads at that address do not wait"
                 yield Finding("warning", service, detail, "add it to `servers` in the rule")
-
-
-def _check_horizon(route: Route) -> list[Finding]:
-    """Warns if writers may not delete old markers. The diagnosis has named any other fault."""
-    if route.primary is not None:
-        primary = Server(kind=route.kind, region="", url=route.primary.url)
-        with suppress(DatabaseError), connected(primary, route.rule) as database:
-            database.has_marker(DOCTOR_PREFIX)  # fails without the table
-            if not database.allows_horizon():
-                advice = (
-                    "when all monitors and applications have this release, run `rendezvous monitor"
-                    f" schema --datastore {route.kind} --apply --endpoint PRIMARY_URL`"
-                )
-                return [without_horizon(route.service, primary, advice)]
-    return []

@@ -9,9 +9,10 @@ from typing import Literal
 
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 
+_NO_TABLE = r"UndefinedTable|\(1146,"
 _CAUSES = (
     (
-        r"UndefinedTable|\(1146,",
+        _NO_TABLE,
         f"the table {MARKER_TABLE} is missing",
         "{create}",
     ),
@@ -75,6 +76,11 @@ def explain(subject: str, text: str, *, rights: str, create: str) -> Finding:
             next_step = advice.format(create=create, rights=rights)
             return Finding("failed", subject, f"{cause}: {text}", next_step)
     return Finding("failed", subject, text)
+
+
+def lacks_table(text: str) -> bool:
+    """Returns whether the error of a driver says that a table does not exist."""
+    return bool(re.search(_NO_TABLE, text))
 
 
 def not_arrived(subject: str, servers: str, timeout_s: float) -> Finding:

@@ -11,13 +11,15 @@ from typing import Any, TypeVar
 from pydantic import ValidationError
 
 from rendezvous_raft.admin.failures import Cause, OperationFailed
+from rendezvous_raft.admin.libraries import alembic_notes
 from rendezvous_raft.admin.rules import check_addition, entries_of, plan_rules
 from rendezvous_raft.admin.servers import Server, parse_server, parse_servers
 from rendezvous_raft.admin.standalone import SetUp, add_to
 from rendezvous_raft.admin.target import Target
+from rendezvous_raft.admin.trial import Trial
 from rendezvous_raft.instrument.automatic import RULES_FILE
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
-from rendezvous_raft.monitor.primaries import primary_types
+from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.runner import build_probe
 from rendezvous_raft.monitor.settings import MonitorConfig
 from rendezvous_raft.settings import inputs
@@ -59,9 +61,10 @@ def set_up_cluster(
         faults = describe_faults(error) if isinstance(error, ValidationError) else [str(error)]
         raise OperationFailed("; ".join(faults), cause=Cause.USAGE) from None
     finish(_check_endpoints(config))
-    primary, notes = primary_types()[servers[0].kind](servers[0].url), list(plan.notes)
-    if apply_schema and (warning := finish(primary.prepare())):
-        notes.append(warning)
+    primary, *replicas = servers
+    notes = [*plan.notes, *alembic_notes(primary.kind)]
+    if apply_schema and DATABASES[primary.kind].definition:
+        notes += Trial(plan.service, primary, replicas, for_cluster=True).prepare()
     changes = {
         MONITOR_FILE: add_to(monitors, watches, mode=0o600),  # it has passwords
         RULES_FILE: add_to(rules, plan.addition),
@@ -69,7 +72,7 @@ def set_up_cluster(
     if watches and monitors.stat().st_mode & 0o004:
         notes.append(f"everybody can read the passwords in {monitors}; run: chmod o-r {monitors}")
     steps = [f"Keep {monitors} out of version control. Next:"]
-    if primary.definition() and not apply_schema:
+    if DATABASES[primary.kind].definition and not apply_schema:
         steps.append("  # unless the markers have a place already, repeat this with --apply-schema")
     steps += [
         f"  rendezvous dev --monitors {monitors}  # keep it running",
@@ -140,7 +143,7 @@ def _watches(service: str, servers: Sequence[Server]) -> list[dict[str, Any]]:
     for region in dict.fromkeys(one.region for one in servers):
         urls = [one.url for one in replicas if one.region == region]
         probe = {"kind": primary.kind, "endpoints": urls or [primary.url]}
-        more = {} if urls else getattr(primary_types()[primary.kind], "probe_settings", {})
+        more = {"primary": True} if not urls and DATABASES[primary.kind].has_tables else {}
         watches.append({"service": service, "region": region, "probe": {**probe, **more}})
     watches[0]["primary_url"] = primary.url
     return watches

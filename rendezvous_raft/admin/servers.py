@@ -4,49 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 from rendezvous_raft.settings import inputs
-from rendezvous_raft.settings.datastores import DATASTORES
+from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS, Server
 from rendezvous_raft.settings.urls import normalize_url
 
+__all__ = ["DEFAULT_REGION", "Server", "parse_server", "parse_servers"]
+
 DEFAULT_REGION = "local"
-DEFAULT_PORTS = {"redis": 6379, "postgres": 5432, "mysql": 3306, "mongodb": 27017}
-"""The kinds of datastores whose replicas apply changes in order."""
 _FRAMEWORK_SCHEMES = {"postgis": "postgresql", "pgsql": "postgresql", "mysql2": "mysql"}
 """Schemes in the settings of frameworks, which no driver knows."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Server:
-    """A primary or a replica, with one of its databases."""
-
-    kind: str
-    region: str
-    url: str = field(repr=False)
-    """With its password."""
-
-    @property
-    def has_named_databases(self) -> bool:
-        """Whether the name of a database tells it from those of other applications."""
-        return self.kind != "redis"
-
-    @property
-    def database(self) -> str:
-        """The database that the URL names. Empty if it names none."""
-        parts = urlsplit(self.url)
-        path = unquote(parts.path.strip("/"))
-        if self.kind == "redis":
-            return dict(parse_qsl(parts.query)).get("db") or path or "0"
-        return path.partition(".")[0] if self.kind == "mongodb" else path
-
-    @property
-    def name(self) -> str:
-        """`host:port/database`, as rules name servers. Of several hosts, it has the first."""
-        first = urlsplit("//" + urlsplit(self.url).netloc.rpartition("@")[2].split(",")[0])
-        port = first.port or DEFAULT_PORTS[self.kind]
-        return f"{first.hostname or 'localhost'}:{port}/{self.database}"
 
 
 def parse_servers(texts: Sequence[str]) -> list[Server]:

@@ -59,7 +59,9 @@ def launch(
     try:
         automatic.load_rules(rules)
     except InvalidArgument as error:
-        raise NotStarted(error.message, next_step="correct the file") from None
+        create = "run `rendezvous init --standalone --apply-schema PRIMARY_URL`, or give --rules"
+        next_step = "correct the file" if os.path.lexists(rules) else create
+        raise NotStarted(error.message, next_step=next_step) from None
     path = [_startup(), os.environ.get("PYTHONPATH")]
     environment = {
         **os.environ,

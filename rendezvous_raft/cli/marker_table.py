@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import click
 
 from rendezvous_raft.admin.monitors import finish
+from rendezvous_raft.admin.trial import Trial
 from rendezvous_raft.cli.options import DurationType
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -22,16 +23,16 @@ from rendezvous_raft.cli.session import (
     reported,
     session_of,
 )
-from rendezvous_raft.monitor.primaries import SqlPrimary, primary_types
+from rendezvous_raft.monitor.primaries import DATABASES, clean_table, definitions, prepare_aws
 from rendezvous_raft.protocol.markers import (
     MARKER_TABLE,
     MARKER_TTL_S,
     Layout,
 )
+from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.urls import normalize_url
 
-PRIMARIES = primary_types()
-SQL_PRIMARIES = {kind: one for kind, one in PRIMARIES.items() if issubclass(one, SqlPrimary)}
+SQL_KINDS = [kind for kind, one in DATABASES.items() if one.has_tables]
 AGE_MIN_S = 3_600.0
 """Even a restart of a monitor or a replica could outlast younger markers."""
 
@@ -69,7 +70,7 @@ def _datastore(kinds: Iterable[str]) -> Callable[[_Command], _Command]:
         more="The second command can be repeated.",
     )
 )
-@_datastore(kind for kind, primary in PRIMARIES.items() if primary().definition())
+@_datastore(definitions())
 @click.option(
     "--apply",
     "is_applied",
@@ -111,14 +112,18 @@ def schema(
         raise click.UsageError("--layout is only for dynamodb; leave it out")
     if is_applied != bool(endpoint):
         raise click.UsageError("to create it, give both --apply and --endpoint URL")
-    primary = PRIMARIES[datastore](_url(session, endpoint or ""), Layout(layout or Layout.DEFAULT))
+    url, chosen = _url(session, endpoint or ""), Layout(layout or Layout.DEFAULT)
     if not endpoint:
-        click.echo(primary.definition())
+        click.echo(definitions(chosen)[datastore])
         return
     with reported(session):
-        if warning := finish(primary.prepare()):
-            session.note(warning)
-    if datastore in SQL_PRIMARIES:
+        if datastore in DATABASES:
+            trial = Trial(datastore, Server(kind=datastore, url=url), for_cluster=True)
+            for warning in trial.prepare():
+                session.note(warning)
+        else:
+            finish(prepare_aws(datastore, url, chosen))
+    if datastore in SQL_KINDS:
         _print(session, "table", MARKER_TABLE)
     else:
         _print(session, "datastore", datastore)
@@ -130,7 +135,7 @@ def schema(
         more="Run this every hour, for example with cron. It deletes 1,000 rows at a time.",
     )
 )
-@_datastore(SQL_PRIMARIES)
+@_datastore(SQL_KINDS)
 @click.option("--endpoint", metavar="URL", required=True, help="The primary.")
 @click.option(
     "--older-than",
@@ -152,9 +157,9 @@ def clean(ctx: click.Context, /, *, datastore: str, endpoint: str, older_than: f
             " it, its readers time out. Leave out --older-than to keep markers long enough"
         )
 
-    primary = SQL_PRIMARIES[datastore](_url(session, endpoint))
+    primary = Server(kind=datastore, url=_url(session, endpoint))
     with reported(session):
-        _print(session, "deleted", finish(primary.clean(older_than)))
+        _print(session, "deleted", finish(clean_table(primary, older_than)))
 
 
 def _print(session: Session, name: str, value: str | int) -> None:

@@ -46,6 +46,24 @@ class _Parser(argparse.ArgumentParser):
         super().error(hide_passwords(message))  # it may quote a URL in the wrong place
 
 
+def describe(arguments: Sequence[str]) -> int:
+    """Runs `rendezvous --version` or `rendezvous --help`, and returns the exit status."""
+    from importlib.metadata import version
+
+    from rendezvous_raft.system.installation import install_command
+
+    if "--version" in arguments:
+        sys.stdout.write(f"rendezvous {version('rendezvous-raft')}\n")
+        return 0
+    parsers = {"init": _init_parser(), "doctor": _doctor_parser(), "run": _run_parser()}
+    commands = "".join(f"  {name:<8}{one.description}\n" for name, one in parsers.items())
+    sys.stdout.write(
+        f"Usage: rendezvous [--version] COMMAND [--help]\n\nCommands:\n{commands}\n"
+        f"The commands for a cluster need more packages: {install_command('cli')}\n"
+    )
+    return 0
+
+
 def run(arguments: Sequence[str]) -> NoReturn:
     """Runs `rendezvous run`. The arguments are all words of the command line but these two."""
     parser = _run_parser()

@@ -14,6 +14,8 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -22,13 +24,17 @@ import structlog
 from rendezvous_raft.errors import DeadlineExceeded, Overloaded, Unavailable
 from rendezvous_raft.monitor.pacing import Wakeup, raise_if_cancelled
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError
+from rendezvous_raft.monitor.primaries import connected
 from rendezvous_raft.protocol.markers import CHECKPOINT_PREFIX
+from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.types import BranchId
 
 if TYPE_CHECKING:
-    from rendezvous_raft.monitor.checkpoint_writers import CheckpointWriter
+    from collections.abc import Callable, Sequence
+
     from rendezvous_raft.monitor.ports import Probe
+    from rendezvous_raft.monitor.settings import ProbeSettings
 
 CALLERS_MAX = 500
 """Callers that wait for one datastore. Each has a connection, and the probes need some too."""
@@ -45,6 +51,46 @@ ROLE_VALID_S = 5.0
 DELETED_AT_ONCE = 100
 
 _log = structlog.get_logger(__name__)
+
+
+class CheckpointWriter:
+    """Calls the driver of a primary, which blocks, in one thread. It connects on first use.
+
+    Args:
+        url: The primary. For a malformed one, the constructor raises `ProbeError`.
+        probe: The settings of the probe, which say where markers are.
+    """
+
+    def __init__(self, url: str, probe: ProbeSettings) -> None:
+        self._stack = ExitStack()
+        server = Server(kind=probe.kind, url=url)
+        connection = connected(server, probe, for_cluster=True, timeout_s=ANSWER_S / 2)
+        self._database = self._stack.enter_context(connection)
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
+        self._has_written = False
+
+    async def check_role(self) -> None:
+        """Raises if checkpoints on this server would prove nothing, or stop a subscriber."""
+        await self._call(lambda: self._database.refuse_replica(also_logical=True))
+        if not self._has_written:
+            await self._call(self._database.protect_subscribers)
+
+    async def write(self, marker: str) -> None:
+        """Commits a marker."""
+        await self._call(self._database.write_marker, marker)
+        self._has_written = True
+
+    async def delete(self, unneeded: Sequence[str]) -> None:
+        """Deletes markers."""
+        await self._call(self._database.delete_markers, unneeded)
+
+    async def close(self) -> None:
+        """Closes the connection."""
+        await self._call(self._stack.close)
+        self._thread.shutdown()
+
+    async def _call(self, function: Callable[..., None], *arguments: object) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
 
 
 @dataclass(slots=True, eq=False)

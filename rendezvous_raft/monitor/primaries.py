@@ -1,280 +1,526 @@
-"""Changes datastores for the commands that set them up. Monitors use it only for checkpoints.
+"""The administrative driver of each datastore: it prepares a primary, and writes bare markers.
 
-Each class imports its driver when it connects, so that printing a definition needs none.
+`init`, `doctor`, `monitor schema`, `monitor clean` and the checkpoints of `/v1/fresh` use it.
+Standalone, they run in the environment of the application, without any extra. So each class
+imports a library only when it is created, and takes the first one that is there.
 """
-# ruff: noqa: PLC0415
+# ruff: noqa: S608 - statements have only constants, quoted names and ids of our own
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
+from importlib import import_module
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from rendezvous_raft.monitor import publications
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
-from rendezvous_raft.monitor.probes import sql
 from rendezvous_raft.protocol import markers
-from rendezvous_raft.protocol.markers import Layout
-from rendezvous_raft.settings.datastores import DATASTORES
-from rendezvous_raft.settings.urls import redis_error_text
+from rendezvous_raft.protocol.markers import MARKER_TABLE, Layout
+from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS, Server
+from rendezvous_raft.settings.urls import hide_passwords, redis_error_text
 
-if TYPE_CHECKING:
-    from pymongo import AsyncMongoClient
-
-TIMEOUT_S = 60.0
-"""For each statement. Another session may hold a lock on the table."""
-
-
-class Primary:
-    """The server, table or bucket that takes the writes. Its coroutines raise `ProbeError`."""
-
-    monitor_rights: ClassVar[str] = "the rights that the guide in docs/datastores lists"
-
-    def __init__(self, url: str = "", layout: Layout = Layout.DEFAULT) -> None:
-        self.url = url
-        self.layout = layout
-
-    def definition(self) -> str:
-        """Returns what `prepare` creates, in the language of the datastore. Empty: nothing."""
-        return ""
-
-    async def prepare(self) -> str:
-        """Creates what markers need, unless it exists. Returns a warning, or nothing."""
-        return ""
+TIMEOUT_S = 10
+"""For connecting, and for each answer."""
+SLOW_TIMEOUT_S = 60
+"""The same while creating or cleaning a table, on which another session may hold a lock."""
+_PROBES = "rendezvous_raft.monitor.probes"
+Rows = list[tuple[Any, ...]]
+_LIBPQ_ONLY = re.compile(
+    r"(connect_timeout|keepalives\w*|tcp_user_timeout|fallback_application_name)=.*"
+    r"|(channel_binding|gssencmode)=(disable|prefer)"
+)
+"""Options that asyncpg would send to the server as settings. None demands security."""
+_FRAMEWORK_ONLY = re.compile(r"(prepared_statement_cache_size|conn_max_age|conn_health_checks)=.*")
+"""Options for SQLAlchemy and Django, which no driver knows."""
+_MYSQL_OPTIONS = {"ssl_ca", "ssl_cert", "ssl_key", "unix_socket"}
+_MYSQL_IGNORED = {
+    *("charset", "collation", "use_unicode", "binary_prefix", "autocommit", "local_infile"),
+    *("connect_timeout", "read_timeout", "write_timeout", "program_name"),
+}
 
 
-class OrderedPrimary(Primary, ABC):
-    """A server whose replicas apply its changes in order, so that a marker needs no data."""
+class Database(ABC):
+    """A connection to one server. Get it from `connected`, which also converts its errors.
 
-    default_port: ClassVar[int]
-    has_named_databases: ClassVar[bool] = True
-    probe_settings: ClassVar[dict[str, object]] = {}
-    """What a probe needs to know if it asks the primary itself."""
+    Args:
+        server: Where to connect.
+        stack: Closes the connection.
+        rule: The rule of the application. Its `schema` or `prefix` says where the markers are.
+        for_cluster: Whether to read the URL as a monitor does, with the library of its extra. The
+            object then connects on first use, and again after a failure.
+        timeout_s: For connecting, and for each answer.
+    """
+
+    drivers: ClassVar[dict[str, str]]
+    """The modules that can connect, each with its name on PyPI."""
+    definition: ClassVar[str] = ""
+    """What `prepare` creates, in the language of the datastore."""
     writer_rights: ClassVar[str]
+    cleaner_rights: ClassVar[str]
+    reader_rights: ClassVar[str]
+    has_tables: ClassVar[bool] = False
 
-    @property
-    def database(self) -> str:
-        """The database that the URL names. Empty if it names none."""
-        return unquote(urlsplit(self.url).path.strip("/"))
-
-    @property
-    def name(self) -> str:
-        """`host:port/database`, as rules name servers. Of several hosts, it has the first."""
-        first = urlsplit("//" + urlsplit(self.url).netloc.rpartition("@")[2].split(",")[0])
-        return f"{first.hostname or 'localhost'}:{first.port or self.default_port}/{self.database}"
+    def __init__(
+        self, server: Server, stack: ExitStack, rule: object, *, for_cluster: bool, timeout_s: float
+    ) -> None:
+        self._server = server
+        self._rule = rule
+        self._for_cluster = for_cluster
+        self._timeout_s = timeout_s
+        if for_cluster:
+            self._connect_as_monitor(stack)
+            return
+        for module in self.drivers:
+            try:
+                driver = import_module(module)
+            except ImportError:  # also psycopg without libpq
+                continue
+            self._connect(driver, stack)
+            return
+        raise ProbeMisconfigured(
+            f"no driver for {server.kind} is installed; run the command in the environment of the"
+            f" application, or install {' or '.join(self.drivers.values())}"
+        )
 
     @abstractmethod
-    async def write_marker(self, service: str, branch_id: str, rule: object) -> None:
-        """Writes a marker and reads it, with the rights that an instrumented application needs.
+    def _connect(self, driver: Any, stack: ExitStack) -> None: ...
 
-        The `prefix` or `schema` of the rule says where, if it has one.
+    def _connect_as_monitor(self, stack: ExitStack) -> None:
+        self._connect(import_module(DATASTORES[self._server.kind].drivers[0]), stack)
+
+    @abstractmethod
+    def _accepts_writes(self) -> bool: ...
+
+    def _is_subscriber(self) -> bool:
+        return False
+
+    def refuse_replica(self, *, also_logical: bool = False) -> None:
+        """Raises unless the server is a primary. In MySQL, a write can break a replica."""
+        if not self._accepts_writes() or (also_logical and self._is_subscriber()):
+            raise ProbeMisconfigured(f"{self._server.name} is a replica")
+
+    def protect_subscribers(self, ready: Iterable[str] = (), *, creates: bool = False) -> None:
+        """Raises `WouldStopSubscribers` unless it is safe to write a marker.
+
+        Args:
+            ready: The `subscribed_slots` of the replicas that have the table.
+            creates: Asks instead whether it is safe to create the table.
         """
+        del ready, creates
+
+    def subscribed_slots(self) -> list[str]:
+        """Returns the names by which a primary knows the logical subscriptions of this server."""
+        return []
+
+    def prepare(self) -> None:
+        """Creates what markers need, unless it exists."""
+        return
+
+    def allows_horizon(self) -> bool:
+        """Returns whether writers may replace old markers by a horizon."""
+        return True
+
+    def evictions(self) -> list[str]:
+        """Returns a warning if the server drops markers when it is full."""
+        return []
+
+    def find_risks(self) -> list[str]:
+        """Returns all warnings about a primary. Raises if its markers would prove nothing."""
+        return self.evictions()
+
+    @abstractmethod
+    def write_marker(self, branch_id: str) -> None:
+        """Commits a marker."""
+
+    @abstractmethod
+    def has_marker(self, branch_id: str) -> bool:
+        """Returns whether the server shows a marker."""
+
+    @abstractmethod
+    def delete_markers(self, branch_ids: Sequence[str]) -> None:
+        """Deletes markers."""
+
+    def try_writing(self, _service: str, branch_id: str, /) -> None:
+        """Writes a marker, and uses each right that an instrumented application needs for that."""
+        self.write_marker(branch_id)
+
+    def try_cleaning(self, branch_id: str) -> None:
+        """Deletes a marker, and uses each right that writers need to delete old ones."""
+        self.delete_markers([branch_id])
 
 
-class RedisPrimary(OrderedPrimary):
-    """Redis needs no preparation."""
+class _Sql(Database):
+    """A database whose markers are the rows of a table."""
 
-    default_port = 6379
-    has_named_databases = False
-    writer_rights = f"+set +xadd +mget on the keys of markers, by default ~{markers.MARKER_PREFIX}*"
-    monitor_rights = f"+info +mget +xread on the keys of markers, ~{markers.MARKER_PREFIX}*"
-
-    @property
-    def database(self) -> str:
-        """The number of the database."""
-        return dict(parse_qsl(urlsplit(self.url).query)).get("db") or super().database or "0"
-
-    async def write_marker(self, service: str, branch_id: str, rule: object) -> None:
-        """Sets the key, and adds an entry to the stream of the service."""
-        from redis.asyncio import Redis, RedisError
-
-        prefix = getattr(rule, "prefix", markers.MARKER_PREFIX)
-        key, stream = markers.marker_key(branch_id, prefix), markers.stream_key(service, prefix)
-        try:
-            async with Redis.from_url(self.url) as client:
-                await client.set(key, time.time_ns() // 1_000_000, ex=markers.MARKER_TTL_S)
-                await client.xadd(stream, {"branch": branch_id})
-                await client.mget([key])
-        except (RedisError, OSError, TypeError, ValueError) as error:  # also for wrong options
-            raise ProbeError(f"{self.name}: {redis_error_text(error)}") from error
-
-
-class SqlPrimary(OrderedPrimary):
-    """SQL databases need the table of the markers."""
-
-    probe_settings: ClassVar[dict[str, object]] = {"primary": True}
-    writer_rights = f"INSERT and SELECT on {markers.MARKER_TABLE}"
-    monitor_rights = f"SELECT on {markers.MARKER_TABLE}"
-    server_type: ClassVar[str]
+    writer_rights = f"INSERT and SELECT on {MARKER_TABLE}"
+    cleaner_rights = f"DELETE on {MARKER_TABLE}"
+    reader_rights = f"SELECT on {MARKER_TABLE}"
+    has_tables = True
     statements: ClassVar[tuple[str, ...]]
-    insert: ClassVar[str]
-    """The statement of an application, so that it needs the same rights."""
+    list_unsafe: ClassVar[str]
+    make_safe: ClassVar[str]
+    on_duplicate: ClassVar[str]
     quote: ClassVar[str]
+    _parameter: str
+    _run: Callable[..., Rows]
+    """Executes a statement with its arguments, commits it, and returns its rows."""
 
-    def definition(self) -> str:
-        """Returns the statements that create the table."""
-        return "\n".join(f"{statement};" for statement in self.statements)
+    def _connect_as_monitor(self, stack: ExitStack) -> None:
+        server = _monitor_connection(self._server, self._timeout_s)
+        finish = stack.enter_context(closing(asyncio.Runner())).run
+        stack.callback(lambda: finish(server.close()))
+        self._run = lambda *statement: finish(server.run(*statement))
 
-    async def prepare(self) -> str:
-        """Creates the table."""
-        async with self._connected() as server:
-            unsafe = ", ".join(await sql.create_marker_table(server))
-        return unsafe and (
-            "writes to these tables cannot be connected with a branch, because they are not"
-            f" replicated as a part of their transaction: {unsafe}"
+    def prepare(self) -> None:
+        # Standalone, the user is that of the application, and need not own a complete table.
+        if self._for_cluster or not self.allows_horizon():
+            for statement in self.statements:
+                self._run(statement)
+        self._run(f"SELECT branch_id, written_at FROM {MARKER_TABLE} LIMIT 0")
+
+    def find_risks(self) -> list[str]:
+        unsafe = [str(name) for (name,) in self._run(self.list_unsafe)]
+        if MARKER_TABLE in unsafe:
+            raise ProbeMisconfigured(
+                f"the table {MARKER_TABLE} is not replicated together with the data; run on the"
+                f" primary: ALTER TABLE {MARKER_TABLE} {self.make_safe}"
+            )
+        risk = (
+            "writes to these tables are not protected, because they are not replicated as a part"
+            f" of their transaction: {', '.join(unsafe)}"
         )
+        return [risk] if unsafe else []
 
-    async def clean(self, older_than_s: float) -> int:
-        """Deletes old markers, and returns how many."""
-        async with self._connected() as server:
-            return await sql.delete_old_markers(server, older_than_s)
+    def write_marker(self, branch_id: str) -> None:
+        table = self._table().replace("%", "%%") if self._parameter == "%s" else self._table()
+        values = f"(branch_id) VALUES ({self._parameter})"  # so asyncpg prepares it only once
+        self._run(f"INSERT INTO {table} {values} {self.on_duplicate}", branch_id)
 
-    async def write_marker(self, service: str, branch_id: str, rule: object) -> None:
-        """Inserts the row."""
-        del service
-        schema = getattr(rule, "schema", "")
-        table = markers.MARKER_TABLE
-        if schema and isinstance(schema, str):
-            table = f"{self._quoted(schema)}.{table}"
-        async with self._connected() as server:
-            # An administrator may write to a replica of MySQL, which can break its replication.
-            if not await server.accepts_writes():
-                raise ProbeMisconfigured(f"{self.name} is a replica")
-            await server.run(self.insert.format(table), branch_id)
-            await server.run(f"SELECT branch_id FROM {table} LIMIT 0")  # noqa: S608 - quoted
+    def has_marker(self, branch_id: str) -> bool:
+        return bool(self._run(f"SELECT 1 FROM {self._table()} WHERE branch_id = '{branch_id}'"))
 
-    def _quoted(self, name: str) -> str:
-        return self.quote + name.replace(self.quote, 2 * self.quote) + self.quote
+    def delete_markers(self, branch_ids: Sequence[str]) -> None:
+        listed = ", ".join(f"'{one}'" for one in branch_ids)
+        self._run(f"DELETE FROM {self._table()} WHERE branch_id IN ({listed})")
 
-    @asynccontextmanager
-    async def _connected(self) -> AsyncIterator[sql.SqlServer]:
-        server = resolve_name(self.server_type)(self.url, timeout_s=TIMEOUT_S)
-        try:
-            yield server
-        finally:
-            await server.close()
+    def _schema(self) -> str:
+        schema = getattr(self._rule, "schema", "")
+        return schema if isinstance(schema, str) else ""
+
+    def _table(self) -> str:
+        schema = self._schema().replace(self.quote, 2 * self.quote)
+        return f"{self.quote}{schema}{self.quote}.{MARKER_TABLE}" if schema else MARKER_TABLE
+
+    def _use_dbapi(self, connection: Any, stack: ExitStack) -> None:
+        cursor = stack.enter_context(closing(connection)).cursor()
+
+        def run(statement: str, *arguments: object) -> Rows:
+            cursor.execute(statement, arguments or None)
+            return list(cursor.fetchall()) if cursor.description else []
+
+        self._run, self._parameter = run, "%s"
 
 
-class PostgresPrimary(SqlPrimary):
-    """A database of PostgreSQL."""
-
-    server_type = "rendezvous_raft.monitor.probes.postgres:PostgresServer"
+class _Postgres(_Sql):
+    drivers: ClassVar = {"psycopg": "psycopg", "psycopg2": "psycopg2", "asyncpg": "asyncpg"}
     statements = markers.POSTGRES_SCHEMA
-    default_port = 5432
-    insert = "INSERT INTO {} (branch_id) VALUES ($1) ON CONFLICT DO NOTHING"
+    _creation = "\n".join(f"{statement};" for statement in statements)
+    definition = publications.GUARD + _creation
+    list_unsafe = markers.POSTGRES_UNSAFE_TABLES
+    on_duplicate = "ON CONFLICT DO NOTHING"
+    make_safe = "SET LOGGED"
     quote = '"'
+    _parameter = "$1"
+
+    def _connect(self, driver: Any, stack: ExitStack) -> None:
+        is_asyncpg = driver.__name__ == "asyncpg"
+        place, _, query = self._server.url.partition("?")
+        options = "&".join(
+            re.sub("^ssl=", "sslmode=", one)  # as SQLAlchemy spells it for asyncpg
+            for one in filter(None, query.split("&"))
+            if not _FRAMEWORK_ONLY.fullmatch(one)
+            and not (is_asyncpg and _LIBPQ_ONLY.fullmatch(one))
+        )
+        url = f"{place}?{options}" if options else place
+        if is_asyncpg:
+            finish = stack.enter_context(asyncio.Runner()).run
+            connection = finish(
+                driver.connect(url, timeout=self._timeout_s, command_timeout=self._timeout_s)
+            )
+            stack.callback(connection.terminate)
+            self._run = lambda *statement: list(map(tuple, finish(connection.fetch(*statement))))
+        else:
+            connection = driver.connect(url, connect_timeout=self._timeout_s)
+            connection.autocommit = True
+            self._use_dbapi(connection, stack)
+
+    def _accepts_writes(self) -> bool:
+        return not self._run("SELECT pg_is_in_recovery()")[0][0]
+
+    def _is_subscriber(self) -> bool:
+        return bool(self._run(f"SELECT 1 FROM pg_subscription_rel WHERE srrelid = {self._oid()}"))
+
+    def protect_subscribers(self, ready: Iterable[str] = (), *, creates: bool = False) -> None:
+        schema = f"(SELECT relnamespace FROM pg_class WHERE oid = {self._oid()})"
+        query = publications.OF_NEW_TABLE if creates else publications.including(schema)
+        if not (names := sorted(name for (name,) in self._run(query))):
+            return
+        had_rows = (
+            f"SELECT 1 WHERE EXISTS (SELECT FROM {self._table()})"
+            f" OR pg_stat_get_tuples_deleted({self._oid()}) > 0"
+        )
+        if not creates and self._run(had_rows):
+            return  # the subscribers have already got a row
+        slots = {name for (name,) in self._run(publications.SLOTS)}
+        # No slot is no evidence: a subscriber may have its slot on a standby.
+        if not slots or not slots <= set(ready):
+            raise publications.WouldStopSubscribers(names, self._table(), self._creation)
+
+    def subscribed_slots(self) -> list[str]:
+        return [name for (name,) in self._run(publications.SUBSCRIBED_SLOTS)]
+
+    def _oid(self) -> str:
+        return f"to_regclass(convert_from(decode('{self._table().encode().hex()}', 'hex'), 'UTF8'))"
+
+    def allows_horizon(self) -> bool:
+        comment = f"obj_description({self._oid()}, 'pg_class')"
+        return bool(self._run(f"SELECT {comment} = '{markers.HORIZON_COMMENT}'")[0][0])
 
 
-class MysqlPrimary(SqlPrimary):
-    """A database of MySQL or MariaDB."""
-
-    server_type = "rendezvous_raft.monitor.probes.mysql:MysqlServer"
+class _Mysql(_Sql):
+    drivers: ClassVar = {"pymysql": "PyMySQL", "MySQLdb": "mysqlclient"}
     statements = markers.MYSQL_SCHEMA
-    default_port = 3306
-    insert = "INSERT INTO {} (branch_id) VALUES (%s) ON DUPLICATE KEY UPDATE branch_id = branch_id"
-    writer_rights = f"INSERT, UPDATE and SELECT on {markers.MARKER_TABLE}"
+    definition = "\n".join(f"{statement};" for statement in statements)
+    list_unsafe = markers.MYSQL_UNSAFE_TABLES
+    on_duplicate = "ON DUPLICATE KEY UPDATE branch_id = branch_id"
+    writer_rights = f"INSERT, UPDATE and SELECT on {MARKER_TABLE}"
+    make_safe = "ENGINE=InnoDB"
     quote = "`"
+    _parameter = "%s"
 
+    def _connect(self, driver: Any, stack: ExitStack) -> None:
+        parts = urlsplit(self._server.url)
+        options: dict[str, Any] = {
+            name: value for name, value in parse_qsl(parts.query) if name not in _MYSQL_IGNORED
+        }
+        if unknown := options.keys() - _MYSQL_OPTIONS:
+            known = ", ".join(sorted(_MYSQL_OPTIONS))
+            raise ValueError(f"the URL has the unknown option {min(unknown)}; known: {known}")
+        tls = {name[4:]: options.pop(name) for name in list(options) if name.startswith("ssl_")}
+        if tls and "ca" not in tls:
+            raise ValueError("also give ssl_ca, the file with the authority of the server")
+        password: str | bytes = unquote(parts.password or "")
+        if driver.__name__ == "pymysql":
+            password = str(password).encode()  # it would encode text as Latin-1
+        elif tls:
+            options["ssl_mode"] = "VERIFY_IDENTITY"  # as PyMySQL does with an authority
+        connection = driver.connect(
+            host=parts.hostname or "localhost",
+            port=parts.port or DEFAULT_PORTS["mysql"],
+            user=unquote(parts.username or "root"),
+            password=password,
+            database=self._server.database,
+            autocommit=True,
+            **dict.fromkeys(("connect_timeout", "read_timeout", "write_timeout"), self._timeout_s),
+            **options,
+            **({"ssl": tls} if tls else {}),
+        )
+        self._use_dbapi(connection, stack)
 
-class MongoDbPrimary(OrderedPrimary):
-    """MongoDB needs an index that deletes old markers, and one for each collection of a shim."""
+    def _accepts_writes(self) -> bool:
+        (flags,) = self._run("SELECT @@global.read_only, @@global.innodb_read_only")
+        return all(str(flag) in {"0", "OFF"} for flag in flags)
 
-    default_port = 27017
-    writer_rights = f"the role readWrite, at least on the collection {markers.MARKER_TABLE}"
-    monitor_rights = "the role read"
-
-    @property
-    def database(self) -> str:
-        """The database, without the collection that may follow it."""
-        return super().database.partition(".")[0]
-
-    def definition(self) -> str:
-        """Returns the commands for mongosh."""
-        return (
-            f"db.{markers.MARKER_TABLE}.createIndex({{{markers.MONGODB_WRITTEN_AT}: 1}},"
-            f" {{expireAfterSeconds: {markers.MARKER_TTL_S}}})\n"
-            f'db.{markers.MARKER_TABLE}.replaceOne({{_id: "{markers.MONGODB_HORIZON_ALLOWED}"}},'
-            " {}, {upsert: true})\n"
-            "// For each collection that MongoDbShim writes:\n"
-            f'db.COLLECTION.createIndex({{"{markers.MONGODB_INDEX}": 1}}, {{sparse: true}})'
+    def allows_horizon(self) -> bool:
+        name = self._schema().encode().hex()
+        schema = f"CONVERT(X'{name}' USING utf8mb4)" if name else "DATABASE()"
+        return (markers.HORIZON_COMMENT,) in self._run(
+            "SELECT table_comment FROM information_schema.tables"
+            f" WHERE table_schema = {schema} AND table_name = '{MARKER_TABLE}'"
         )
 
-    def connect(self) -> AsyncMongoClient[Any]:
-        """Returns a client, which the caller closes. The URL may name a whole replica set."""
-        from pymongo import AsyncMongoClient
 
-        parts = urlsplit(self.url)
-        is_set = "+" in parts.scheme or "," in parts.netloc or "replicaset" in parts.query.lower()
-        return AsyncMongoClient(
-            self.url, directConnection=None if is_set else True, timeoutMS=5_000, retryWrites=False
+class _Redis(Database):
+    drivers: ClassVar = {"redis": "redis"}
+    _KEYS = f"on the keys of markers, by default ~{markers.MARKER_PREFIX}*"
+    writer_rights = f"+set +mget +info +time {_KEYS}; with a cluster, also +xadd"
+    cleaner_rights = f"+zadd +zrangebyscore +zrem +del {_KEYS}"
+    reader_rights = f"+mget +info {_KEYS}; for a monitor, also +xread"
+
+    def _connect(self, driver: Any, stack: ExitStack) -> None:
+        timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), self._timeout_s)
+        self._client = stack.enter_context(driver.Redis.from_url(self._server.url, **timeouts))
+
+    def _accepts_writes(self) -> bool:
+        return bool(self._client.info("replication")["role"] == "master")
+
+    def evictions(self) -> list[str]:
+        # Markers have a lifetime, so the volatile policies drop them too.
+        policy = self._client.info("memory").get("maxmemory_policy", "noeviction")
+        risk = (
+            f"{self._server.name}: maxmemory-policy {policy} may evict markers, and their readers"
+            " then wait in vain; set it to noeviction"
         )
+        return [] if policy == "noeviction" else [risk]
 
-    async def write_marker(self, service: str, branch_id: str, rule: object) -> None:
-        """Inserts the document."""
-        from pymongo.errors import PyMongoError
+    def write_marker(self, branch_id: str) -> None:
+        now_ms = time.time_ns() // 1_000_000
+        self._client.set(self._key(branch_id), now_ms, ex=markers.MARKER_TTL_S_MIN)
 
-        del service, rule
-        marker = {"_id": branch_id, markers.MONGODB_WRITTEN_AT: datetime.now(UTC)}
-        try:
-            async with self.connect() as client:
-                collection = client[self.database][markers.MARKER_TABLE]
-                await collection.insert_one(marker)
-                await collection.find_one(branch_id)
-        except (PyMongoError, ValueError) as error:
-            raise ProbeError(f"{self.name}: {error}") from error
+    def try_writing(self, service: str, branch_id: str, /) -> None:
+        self._client.time()
+        self.write_marker(branch_id)
+        if self._for_cluster:
+            self._client.xadd(markers.stream_key(service, self._key("")), {"branch": branch_id})
 
-    async def prepare(self) -> str:
-        """Creates the indexes."""
-        from rendezvous_raft.monitor.probes import mongodb
+    def has_marker(self, branch_id: str) -> bool:
+        return self._client.mget([self._key(branch_id)])[0] is not None
 
-        await mongodb.create_index(self.url)
-        return ""
+    def delete_markers(self, branch_ids: Sequence[str]) -> None:
+        self._client.delete(*map(self._key, branch_ids))
 
+    def try_cleaning(self, branch_id: str) -> None:
+        key = self._key(branch_id)
+        self._client.zrem(f"{key}:set", key)  # first, so that a refusal leaves no set behind
+        self._client.zadd(f"{key}:set", {key: 0})
+        self._client.zrem(f"{key}:set", key)
+        self._client.zrangebyscore(f"{key}:set", 0, 0)
+        self._client.delete(key)
 
-class S3Primary(Primary):
-    """A bucket needs versioning, and a rule that deletes old markers."""
-
-    def definition(self) -> str:
-        """Returns the lifecycle rule as JSON."""
-        return json.dumps({"Rules": [markers.S3_LIFECYCLE_RULE]}, indent=2)
-
-    async def prepare(self) -> str:
-        """Turns versioning on, and adds the rule."""
-        from rendezvous_raft.monitor.probes import aws, s3
-
-        bucket = aws.connect("s3", self.url)
-        try:
-            await s3.prepare_bucket(bucket)
-        finally:
-            await bucket.close()
-        return ""
+    def _key(self, branch_id: str) -> str:
+        return markers.marker_key(branch_id, getattr(self._rule, "prefix", markers.MARKER_PREFIX))
 
 
-class DynamoDbPrimary(Primary):
-    """A table needs an index only for audits, and for writers without the SDK."""
+class _MongoDb(Database):
+    drivers: ClassVar = {"pymongo": "pymongo"}
+    definition = (
+        f"db.{MARKER_TABLE}.createIndex({{{markers.MONGODB_WRITTEN_AT}: 1}},"
+        f" {{expireAfterSeconds: {markers.MARKER_TTL_S}}})\n"
+        f'db.{MARKER_TABLE}.replaceOne({{_id: "{markers.MONGODB_HORIZON_ALLOWED}"}}, {{}},'
+        " {upsert: true})"
+    )
+    writer_rights = cleaner_rights = f"the role readWrite, at least on {MARKER_TABLE}"
+    reader_rights = "the role read"
 
-    def definition(self) -> str:
-        """Returns the index as JSON."""
-        updates = [{"Create": markers.dynamodb_index(self.layout)}]
-        return json.dumps({"GlobalSecondaryIndexUpdates": updates}, indent=2)
+    def _connect(self, driver: Any, stack: ExitStack) -> None:
+        if not self._server.database:
+            raise ProbeMisconfigured("name a database: mongodb://HOST:PORT/DATABASE[.COLLECTION]")
+        url = self._server.url
+        parts = urlsplit(url)
+        self._is_set = bool(
+            "+" in parts.scheme or "," in parts.netloc or "replicaset" in parts.query.lower()
+        )
+        options = {} if self._is_set else {"directConnection": True}
+        self._client = stack.enter_context(
+            driver.MongoClient(url, timeoutMS=self._timeout_s * 1_000, retryWrites=False, **options)
+        )
+        self._markers = self._client[self._server.database][MARKER_TABLE]
+        # A majority may be a region away, and the caller waits for the members that matter.
+        self._markers = self._markers.with_options(write_concern=driver.WriteConcern(w=1))
 
-    async def prepare(self) -> str:
-        """Creates the index."""
-        from rendezvous_raft.monitor.probes import aws, dynamodb
+    def _accepts_writes(self) -> bool:
+        return self._is_set or bool(self._client.admin.command("hello")["isWritablePrimary"])
 
-        table = aws.connect("dynamodb", self.url)
-        try:
-            await dynamodb.create_index(table, self.layout)
-        finally:
-            await table.close()
-        return ""
+    def prepare(self) -> None:
+        if self._for_cluster:  # the URL may name the collection of a shim
+            asyncio.run(resolve_name(f"{_PROBES}.mongodb:create_index")(self._server.url))
+            return
+        at = markers.MONGODB_WRITTEN_AT
+        self._markers.create_index(at, expireAfterSeconds=markers.MARKER_TTL_S)
+        self._markers.replace_one({"_id": markers.MONGODB_HORIZON_ALLOWED}, {}, upsert=True)
+
+    def allows_horizon(self) -> bool:
+        return self.has_marker(markers.MONGODB_HORIZON_ALLOWED)
+
+    def write_marker(self, branch_id: str) -> None:
+        self._markers.insert_one({"_id": branch_id, markers.MONGODB_WRITTEN_AT: datetime.now(UTC)})
+
+    def has_marker(self, branch_id: str) -> bool:
+        return self._markers.find_one(branch_id) is not None
+
+    def delete_markers(self, branch_ids: Sequence[str]) -> None:
+        self._markers.delete_many({"_id": {"$in": list(branch_ids)}})
 
 
-def primary_types() -> dict[str, type[Primary]]:
-    """Returns the class of each kind of datastore that has one."""
-    return {kind: resolve_name(one.primary) for kind, one in DATASTORES.items() if one.primary}
+DATABASES: dict[str, type[Database]] = {
+    "postgres": _Postgres,
+    "mysql": _Mysql,
+    "redis": _Redis,
+    "mongodb": _MongoDb,
+}
+"""The datastores whose replicas apply changes in order, so that a marker needs no data."""
+
+
+@contextmanager
+def connected(
+    server: Server, rule: object = None, *, for_cluster: bool = False, timeout_s: float = TIMEOUT_S
+) -> Generator[Database]:
+    """Yields a connection to a server. See `Database` for the arguments.
+
+    Raises:
+        ProbeError: No driver is installed, or a call in the block has failed. The message has no
+            password.
+    """
+    try:
+        with ExitStack() as stack:
+            kind = DATABASES[server.kind]
+            yield kind(server, stack, rule, for_cluster=for_cluster, timeout_s=timeout_s)
+    except (ProbeError, ModuleNotFoundError):  # the command line names the extra of a module
+        raise
+    except Exception as error:  # noqa: BLE001 - the drivers share no class of errors
+        raise ProbeError(f"{server.name}: {type(error).__name__}: {_text(error)}") from None
+
+
+def definitions(layout: Layout = Layout.DEFAULT) -> dict[str, str]:
+    """Returns what each datastore needs for markers, in its own language."""
+    found = {kind: one.definition for kind, one in DATABASES.items() if one.definition}
+    found["mongodb"] += (
+        "\n// For each collection that MongoDbShim writes:\n"
+        f'db.COLLECTION.createIndex({{"{markers.MONGODB_INDEX}": 1}}, {{sparse: true}})'
+    )
+    index = {"GlobalSecondaryIndexUpdates": [{"Create": markers.dynamodb_index(layout)}]}
+    rules = {"Rules": [markers.S3_LIFECYCLE_RULE]}
+    return found | {"s3": json.dumps(rules, indent=2), "dynamodb": json.dumps(index, indent=2)}
+
+
+async def prepare_aws(kind: str, url: str, layout: Layout) -> None:
+    """Gives a bucket its versioning and rule, or a table its index. Raises `ProbeError`."""
+    from rendezvous_raft.monitor.probes import aws, dynamodb, s3  # noqa: PLC0415 - needs boto3
+
+    place = aws.connect("s3", url) if kind == "s3" else aws.connect("dynamodb", url)
+    try:
+        await (s3.prepare_bucket(place) if kind == "s3" else dynamodb.create_index(place, layout))
+    finally:
+        await place.close()
+
+
+async def clean_table(server: Server, older_than_s: float) -> int:
+    """Deletes the old markers of a SQL database, and returns how many. Raises `ProbeError`."""
+    from rendezvous_raft.monitor.probes import sql  # noqa: PLC0415 - needs the extra `monitor`
+
+    connection = _monitor_connection(server, SLOW_TIMEOUT_S)
+    try:
+        return await sql.delete_old_markers(connection, older_than_s)
+    finally:
+        await connection.close()
+
+
+def _monitor_connection(server: Server, timeout_s: float) -> Any:
+    name = {"postgres": "postgres:PostgresServer", "mysql": "mysql:MysqlServer"}[server.kind]
+    return resolve_name(f"{_PROBES}.{name}")(server.url, timeout_s=timeout_s)
+
+
+def _text(error: Exception) -> str:
+    """Returns an error in one line. About a malformed URL, libpq repeats all or a part of it."""
+    text = " ".join(redis_error_text(error).split()) or "no answer in time"
+    text = re.sub(r"(percent-encoded \w+|unexpected spaces found).*", r"\1", text)
+    return hide_passwords(text) if "://" in text else text

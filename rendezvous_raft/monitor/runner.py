@@ -19,11 +19,10 @@ import structlog
 
 from rendezvous_raft import AsyncClient
 from rendezvous_raft.monitor.certificate import MonitorCertificates
-from rendezvous_raft.monitor.checkpoint_writers import WRITERS
-from rendezvous_raft.monitor.checkpoints import Checkpoints
+from rendezvous_raft.monitor.checkpoints import Checkpoints, CheckpointWriter
 from rendezvous_raft.monitor.metrics import MonitorMetrics
 from rendezvous_raft.monitor.monitor import Monitor
-from rendezvous_raft.monitor.ports import Probe, ProbeMisconfigured, Selection
+from rendezvous_raft.monitor.ports import Probe, ProbeError, ProbeMisconfigured, Selection
 from rendezvous_raft.monitor.sdk import SdkClient, SdkMetadataService
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
 from rendezvous_raft.monitor.status_page import StatusPage, StatusSources
@@ -215,8 +214,8 @@ class MonitorProcess:
         found = {}
         for watch in (one for one in self._config.watch if one.checkpoint_url):
             try:
-                writer = WRITERS[watch.probe.kind](watch.checkpoint_url, watch.probe)
-            except (ProbeMisconfigured, ValueError) as error:
+                writer = CheckpointWriter(watch.checkpoint_url, watch.probe)
+            except (ProbeError, ValueError) as error:
                 place = f"watch of {watch.service} in {watch.region}: checkpoint_url"
                 raise ConfigError((f"{place}: {hide_passwords(str(error))}",)) from None
             # With a separate probe, a web request never waits behind a batch of branches.

@@ -32,9 +32,9 @@ from pydantic import (
 )
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.monitor.checkpoint_writers import WRITERS
 from rendezvous_raft.monitor.monitor import PROBES_PER_SECOND
 from rendezvous_raft.monitor.ports import Probe, Selection
+from rendezvous_raft.monitor.primaries import DATABASES
 from rendezvous_raft.monitor.probes.union import unite
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, SUBSCRIPTION_TAGS_MAX
 from rendezvous_raft.protocol.markers import COMPAT_TABLE, MARKER_PREFIX, S3_MARKER_PREFIX, Layout
@@ -316,8 +316,8 @@ class WatchConfig(SettingsTable):
         probe = self.probe
         if not self.checkpoint_url:
             return self
-        if probe.kind not in WRITERS:
-            raise ValueError(f"checkpoint_url: only {', '.join(WRITERS)} replicate in order")
+        if probe.kind not in DATABASES:
+            raise ValueError(f"checkpoint_url: only {', '.join(DATABASES)} replicate in order")
         if self.checkpoint_url.partition("://")[0] not in DATASTORES[probe.kind].schemes:
             raise ValueError(f"checkpoint_url: must be a URL of {probe.kind}")
         if probe.layout.is_compat or not getattr(probe, "check_commit_order", True):

@@ -7,8 +7,11 @@ package adds a probe with an entry point in the group `rendezvous_probe`
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from urllib.parse import parse_qsl, unquote, urlsplit
 
+DEFAULT_PORTS = {"redis": 6379, "postgres": 5432, "mysql": 3306, "mongodb": 27017}
+"""The kinds of datastores whose replicas apply changes in order."""
 PROBE_GROUP = "rendezvous_probe"
 MONITOR_FILE = "rendezvous-monitor.toml"
 """The settings of the monitors, which `rendezvous init` writes and `rendezvous doctor` reads."""
@@ -26,8 +29,6 @@ class Datastore:
     """The modules of that extra."""
     schemes: tuple[str, ...] = ()
     """What its URLs begin with."""
-    primary: str = ""
-    """Its `Primary`, for the commands that change the datastore."""
     dev_store: str = ""
     """Its `ReplicatedStore`, for the demo and the benchmark."""
     instrumentor: str = ""
@@ -42,7 +43,6 @@ DATASTORES = {
         drivers=("redis",),
         schemes=("redis", "rediss"),
         probe="rendezvous_raft.monitor.settings:RedisProbeConfig",
-        primary="rendezvous_raft.monitor.primaries:RedisPrimary",
         dev_store="rendezvous_raft.lab.stores.redis:RedisStore",
         instrumentor="rendezvous_raft.instrument.redis:RedisInstrumentor",
         instrumented=("redis",),
@@ -52,7 +52,6 @@ DATASTORES = {
         drivers=("asyncpg",),
         schemes=("postgresql", "postgres"),
         probe="rendezvous_raft.monitor.settings:PostgresProbeConfig",
-        primary="rendezvous_raft.monitor.primaries:PostgresPrimary",
         dev_store="rendezvous_raft.lab.stores.sql:PostgresStore",
         instrumentor="rendezvous_raft.instrument.sql:PostgresInstrumentor",
         instrumented=("asyncpg", "psycopg", "psycopg2"),
@@ -62,7 +61,6 @@ DATASTORES = {
         drivers=("pymysql",),
         schemes=("mysql", "mariadb"),
         probe="rendezvous_raft.monitor.settings:MysqlProbeConfig",
-        primary="rendezvous_raft.monitor.primaries:MysqlPrimary",
         dev_store="rendezvous_raft.lab.stores.sql:MysqlStore",
         instrumentor="rendezvous_raft.instrument.sql:MysqlInstrumentor",
         instrumented=("MySQLdb", "pymysql"),
@@ -72,7 +70,6 @@ DATASTORES = {
         drivers=("pymongo", "bson"),
         schemes=("mongodb", "mongodb+srv"),
         probe="rendezvous_raft.monitor.settings:MongoDbProbeConfig",
-        primary="rendezvous_raft.monitor.primaries:MongoDbPrimary",
         dev_store="rendezvous_raft.lab.stores.mongodb:MongoDbStore",
         instrumentor="rendezvous_raft.instrument.mongodb:MongoDbInstrumentor",
         instrumented=("pymongo",),
@@ -82,7 +79,6 @@ DATASTORES = {
         drivers=("boto3", "botocore"),
         schemes=("s3",),
         probe="rendezvous_raft.monitor.settings:S3ProbeConfig",
-        primary="rendezvous_raft.monitor.primaries:S3Primary",
         dev_store="rendezvous_raft.lab.stores.s3:S3Store",
         instrumentor="rendezvous_raft.instrument.s3:S3Instrumentor",
         instrumented=("boto3",),
@@ -92,7 +88,6 @@ DATASTORES = {
         drivers=("boto3", "botocore"),
         schemes=("dynamodb",),
         probe="rendezvous_raft.monitor.settings:DynamoDbProbeConfig",
-        primary="rendezvous_raft.monitor.primaries:DynamoDbPrimary",
         dev_store="rendezvous_raft.lab.stores.dynamodb:DynamoDbStore",
         instrumentor="rendezvous_raft.instrument.dynamodb:DynamoDbInstrumentor",
         instrumented=("botocore.session",),  # PynamoDB never imports boto3
@@ -100,6 +95,37 @@ DATASTORES = {
     "embedded": Datastore(probe="rendezvous_raft.monitor.settings:EmbeddedProbeConfig"),
 }
 """The datastores of this package, by their kind."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Server:
+    """A primary or a replica, with one of its databases."""
+
+    kind: str
+    region: str = ""
+    url: str = field(repr=False)
+    """With its password."""
+
+    @property
+    def has_named_databases(self) -> bool:
+        """Whether the name of a database tells it from those of other applications."""
+        return self.kind != "redis"
+
+    @property
+    def database(self) -> str:
+        """The database that the URL names. Empty if it names none."""
+        parts = urlsplit(self.url)
+        path = unquote(parts.path.strip("/"))
+        if self.kind == "redis":
+            return dict(parse_qsl(parts.query)).get("db") or path or "0"
+        return path.partition(".")[0] if self.kind == "mongodb" else path
+
+    @property
+    def name(self) -> str:
+        """`host:port/database`, as rules name servers. Of several hosts, it has the first."""
+        first = urlsplit("//" + urlsplit(self.url).netloc.rpartition("@")[2].split(",")[0])
+        port = first.port or DEFAULT_PORTS[self.kind]
+        return f"{first.hostname or 'localhost'}:{port}/{self.database}"
 
 
 def installed_datastores() -> dict[str, Datastore]:

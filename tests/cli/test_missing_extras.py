@@ -29,7 +29,6 @@ MONITOR = "monitor run --service s --region eu --http-address 127.0.0.1:0 --data
     ("missing", "line", "extra"),
     [
         ("click", "", "cli"),
-        ("click", "--help", "cli"),
         ("click", "-o json cluster status", "cli"),
         ("click", "server run", "server"),
         ("click", "monitor run", "monitor"),
@@ -107,6 +106,21 @@ def test_dev_needs_no_redis_for_other_databases(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(dev, "_serve", serve := AsyncMock())
     CliRunner().invoke(app, ["dev", "--monitors", __file__, "--base-port", "0"])
     serve.assert_awaited_once()
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "text"),
+    [
+        ("--help", 0, "  doctor "),
+        ("--version", 0, "rendezvous 0."),
+        ("run x", 2, "rendezvous init"),
+    ],
+)
+def test_the_first_steps_need_no_click(line: str, status: int, text: str, tmp_path) -> None:
+    words = [sys.executable, "-c", WITHOUT, "click", *line.split()]
+    done = subprocess.run(words, capture_output=True, text=True, check=False, cwd=tmp_path)
+    assert done.returncode == status
+    assert text in (done.stderr if status else done.stdout)
 
 
 def test_every_command_has_an_extra() -> None:

@@ -5,19 +5,26 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import sys
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
 from click.testing import CliRunner
+from support.waiting import until
 
-from rendezvous_raft.admin.databases import DATABASES
 from rendezvous_raft.cli.app import app
+from rendezvous_raft.instrument import versions
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.redis import connect
+from rendezvous_raft.monitor.checkpoints import CheckpointWriter
+from rendezvous_raft.monitor.ports import ProbeError
+from rendezvous_raft.monitor.primaries import DATABASES
+from rendezvous_raft.monitor.probes.postgres import PostgresServer
+from rendezvous_raft.monitor.settings import PostgresProbeConfig
 from rendezvous_raft.settings.datastores import DATASTORES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -247,3 +254,126 @@ async def test_wrong_names_users_and_monitors_are_named(store, monkeypatch):
         assert "no monitor has closed the branch" in await faults()
         still_open = await command("--quiet", "request", "list", "--status", "open", "-o", "jsonl")
         assert not still_open.strip()
+
+
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+async def test_both_modes_check_the_rights_and_the_eviction_of_redis(store):
+    primary, replica = urls_of(store)
+    restricted = [url.replace("//", "//app:Zq@") for url in (primary, replica)]
+    await command("init", "--standalone", primary, replica)
+    await command("init", primary, replica)
+    cluster = ("doctor", "-c", str(MONITOR), "--timeout", "0.2", "--primary", restricted[0])
+    user = ("ACL SETUSER", "app", "on", ">Zq", "~*", "+@all")
+    async with connect(store.server("eu").port) as near, connect(store.server("us").port) as far:
+        for right, status in [("info", 1), ("time", 1), ("zadd", 0)]:
+            await near.execute_command(*user, f"-{right}")
+            assert f"'{right}' command" in await command("doctor", restricted[0], status=status)
+            assert f"'{right}' command" in await command(*cluster, status=1)
+        await far.execute_command(*user, "-info")
+        assert "'info' command" in await faults(primary, restricted[1])
+        for count, server in enumerate((near, far), 1):
+            await server.config_set("maxmemory-policy", "volatile-lru")
+            assert (await command("doctor", primary, replica)).count("may evict") == count
+            assert (await command(*cluster, status=1)).count("may evict") == count
+    assert "may evict" in await command(*STANDALONE, primary)
+
+
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+async def test_both_modes_name_an_adapter_that_cannot_load(store, monkeypatch):
+    await command("init", "--standalone", *urls_of(store))
+    await command("init", *urls_of(store))
+    monkeypatch.setitem(versions.OLDEST, "flask", "99.0")
+    for words in (urls_of(store), ("-c", str(MONITOR))):
+        assert "flask\tthe adapter for version" in await faults(*words)
+
+
+@pytest.mark.parametrize("store", ["mysql"], indirect=True)
+async def test_no_marker_stops_a_replica_that_lacks_the_table(store):
+    await command("init", "--standalone", *urls_of(store))
+    await command("init", *urls_of(store))
+    await administer(store)
+    replica = store.connect("us")
+    await replica.run("DROP TABLE rendezvous_branches")
+    await replica.close()
+    assert "no marker was written" in await faults(*urls_of(store))
+    assert "no marker was written" in await faults("-c", str(MONITOR))
+    await administer(store)
+
+
+@pytest.fixture
+async def warehouse(store, request):
+    """Yields a primary without our table, its logical subscriber, and the subscriber's URL."""
+    url = store.url("eu").rpartition("/")[0] + "/warehouse"
+    source, copy = (PostgresServer(one, timeout_s=60) for one in (store.url("eu"), url))
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(source.close)
+        stack.push_async_callback(copy.close)
+        await administer(store, "ALTER SYSTEM SET wal_level = logical")
+        await store.kill("eu")
+        await store.restart("eu")
+        await source.run("DROP TABLE rendezvous_branches")
+        await source.run("CREATE DATABASE warehouse")
+        await source.run(f"CREATE PUBLICATION feed FOR {request.param}")
+        await source.run("SELECT 1 FROM pg_create_logical_replication_slot('s', 'pgoutput')")
+        await copy.run("CREATE TABLE posts (id text PRIMARY KEY, body bytea)")
+        await copy.run(
+            f"CREATE SUBSCRIPTION s CONNECTION '{store.url('eu')}' PUBLICATION feed"
+            " WITH (create_slot = false, copy_data = false)"
+        )
+        yield source, copy, url
+        await source.run("INSERT INTO posts VALUES ('last', '')")
+        await until(lambda: copy.run("SELECT FROM posts WHERE id = 'last'"), timeout_s=60)
+
+
+async def run_all(server, statements):
+    for statement in filter(str.strip, statements.split(";")):
+        await server.run(statement)
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.parametrize("warehouse", ["ALL TABLES", "TABLES IN SCHEMA public"], indirect=True)
+async def test_no_command_stops_a_logical_subscriber(store, warehouse):
+    (source, copy, _), (primary, replica) = warehouse, urls_of(store)
+    schema = ("monitor", "schema", "--datastore", "postgres")
+    for words in [
+        (*STANDALONE, primary),
+        ("init", "--apply-schema", primary, replica),
+        (*schema, "--apply", "--endpoint", primary),
+    ]:
+        said = await command(*words, status=1)
+        assert "publication feed" in said
+        assert "nothing was changed" in said
+    with pytest.raises(ProbeError, match="publication feed"):
+        await run_all(source, await command(*schema))
+    assert await source.run("SELECT to_regclass('rendezvous_branches')") == [(None,)]
+
+    create, _, confirm = re.findall("`([^`]+)`", said)
+    await run_all(source, create)  # an administrator forgets the subscriber
+    await command("init", "--standalone", primary)
+    await command("init", primary, replica)
+    await administer(store)
+    assert "publication feed" in await faults(primary, replica)
+    assert "publication feed" in await faults("-c", str(MONITOR))
+    writer = CheckpointWriter(primary, PostgresProbeConfig(kind="postgres", endpoints=[replica]))
+    with pytest.raises(ProbeError, match="publication feed"):
+        await writer.check_role()
+
+    await run_all(copy, create)
+    await run_all(source, confirm)
+    await writer.check_role()
+    await writer.close()
+    await command(*STANDALONE, primary)
+    await command("doctor", primary, replica)
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.parametrize("warehouse", ["ALL TABLES"], indirect=True)
+async def test_a_subscriber_that_shows_its_table_needs_no_confirmation(store, warehouse):
+    (_, copy, url), primary = warehouse, store.url("eu")
+    await command(*STANDALONE, primary, url, status=1)
+    await copy.run("CREATE SCHEMA other")
+    await copy.run("CREATE PUBLICATION harmless FOR TABLE posts, TABLES IN SCHEMA other")
+    await command("monitor", "schema", "--datastore", "postgres", "--apply", "--endpoint", url)
+    await command(*STANDALONE, primary, url)
+    await copy.run("ALTER SUBSCRIPTION s REFRESH PUBLICATION WITH (copy_data = false)")
+    await command("doctor", primary, url, "--timeout", "60")

@@ -1,4 +1,4 @@
-"""Hides the table of markers from Alembic, which would propose to drop it: it has no model."""
+"""Hides the table of markers also from the versions of Alembic that load no plugins."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from alembic.autogenerate.api import AutogenContext
 
 from rendezvous_raft.instrument.patcher import Hook
-from rendezvous_raft.protocol.markers import MARKER_TABLE
+from rendezvous_raft.system.alembic_plugin import is_compared
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
@@ -16,8 +16,5 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield AutogenContext, "run_name_filters", _filter
 
 
-def _filter(_: object, original: Hook, context: Any, name: str, type_: str, *more: Any) -> Any:
-    is_ours = type_ == "table" and name == MARKER_TABLE
-    if is_ours and all(table.name != name for table in context.sorted_tables):
-        return False
-    return original(context, name, type_, *more)
+def _filter(_: object, original: Hook, *arguments: Any, **named: Any) -> Any:
+    return is_compared(original, *arguments, **named)

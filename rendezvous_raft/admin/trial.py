@@ -1,0 +1,149 @@
+"""What `init` and `doctor` do with a datastore, both standalone and with a cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+
+from rendezvous_raft.admin.failures import AGAIN, OperationFailed
+from rendezvous_raft.admin.findings import Finding, explain, lacks_table, not_arrived
+from rendezvous_raft.monitor.ports import ProbeError
+from rendezvous_raft.monitor.primaries import DATABASES, SLOW_TIMEOUT_S, Database, connected
+from rendezvous_raft.monitor.publications import WouldStopSubscribers
+from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_TABLE
+from rendezvous_raft.settings.datastores import Server
+
+POLL_INTERVAL_S = 0.05
+
+
+def creation_command(kind: str, *, for_cluster: bool) -> str:
+    """Returns the command that creates the table of the markers."""
+    if for_cluster:
+        return f"rendezvous monitor schema --datastore {kind} --apply --endpoint PRIMARY_URL"
+    return "rendezvous init --standalone --apply-schema PRIMARY_URL"
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """Prepares a primary, and tries the life of a marker on it. Its methods block."""
+
+    subject: str
+    primary: Server
+    replicas: Sequence[Server] = ()
+    rule: object = None
+    for_cluster: bool = False
+    timeout_s: float = 0.0
+    """Time for a table or a marker to reach each replica."""
+
+    def prepare(self) -> list[str]:
+        """Creates what the markers need, and returns warnings. Raises `OperationFailed`."""
+        effect = "nothing was changed"
+        try:
+            with connected(
+                self.primary, for_cluster=self.for_cluster, timeout_s=SLOW_TIMEOUT_S
+            ) as database:
+                database.refuse_replica()
+                database.protect_subscribers(self._ready_slots(), creates=True)
+                effect = "the table of the markers may exist; no file was written"
+                database.prepare()
+                return database.find_risks()
+        except ProbeError as error:
+            why = self._explain(error, f"the right to create {MARKER_TABLE}")
+            raise OperationFailed(why.detail, next_step=why.next or AGAIN, effect=effect) from None
+
+    def write(self, branch_id: str) -> list[Finding]:
+        """Writes a marker, unless that could stop a replica. Only a success begins with `ok`."""
+        try:
+            with self._connected(self.primary) as database:
+                database.refuse_replica()
+                database.has_marker(branch_id)
+                if missing := list(self._missing_tables()):
+                    return missing
+                database.protect_subscribers(self._ready_slots())
+                risks = database.find_risks()
+                database.try_writing(self.subject, branch_id)
+                allows_horizon = database.allows_horizon()
+        except ProbeError as error:
+            return [self._explain(error, DATABASES[self.primary.kind].writer_rights)]
+        return [
+            Finding("ok", self.subject, f"wrote a marker on {self.primary.name}"),
+            *(Finding("warning", self.subject, risk) for risk in risks),
+            *([] if allows_horizon else [self._without_horizon()]),
+        ]
+
+    def follow(self, replica: Server, branch_id: str) -> Iterator[Finding]:
+        """Looks for a marker, as a reader does, until a replica has it."""
+        deadline = time.monotonic() + self.timeout_s
+        try:
+            with self._connected(replica) as database:
+                yield from (Finding("warning", self.subject, one) for one in database.evictions())
+                while not database.has_marker(branch_id):
+                    if time.monotonic() >= deadline:
+                        yield not_arrived(self.subject, replica.name, self.timeout_s)
+                        return
+                    time.sleep(POLL_INTERVAL_S)
+            yield Finding("ok", self.subject, f"the marker is on {replica.name}")
+        except ProbeError as error:
+            yield self._explain(error, DATABASES[replica.kind].reader_rights)
+
+    def delete(self, branch_id: str) -> list[Finding]:
+        """Deletes the marker, as writers delete old ones."""
+        try:
+            with self._connected(self.primary) as database:
+                database.try_cleaning(branch_id)
+        except ProbeError as error:
+            why = self._explain(error, DATABASES[self.primary.kind].cleaner_rights)
+            detail = f"writers cannot delete old markers: {why.detail}"
+            return [Finding("warning", self.subject, detail, why.next)]
+        return []
+
+    def _connected(self, server: Server) -> AbstractContextManager[Database]:
+        return connected(server, self.rule, for_cluster=self.for_cluster)
+
+    def _missing_tables(self) -> Iterator[Finding]:
+        """A row for a missing table stops a replica of MySQL, and a subscriber of PostgreSQL."""
+        for replica in self.replicas if DATABASES[self.primary.kind].has_tables else ():
+            deadline = time.monotonic() + self.timeout_s
+            while self._lacks_table(replica):
+                if time.monotonic() >= deadline:
+                    yield Finding(
+                        "failed",
+                        self.subject,
+                        f"the table {MARKER_TABLE} is missing on {replica.name}; no marker was"
+                        " written, because it could stop the replication",
+                        "create the table there, and include it in any filters of the replication."
+                        " For a slow replica, raise --timeout",
+                    )
+                    break
+                time.sleep(POLL_INTERVAL_S)
+
+    def _lacks_table(self, replica: Server) -> bool:
+        try:
+            with self._connected(replica) as database:
+                database.has_marker(DOCTOR_PREFIX)
+        except ProbeError as error:
+            return lacks_table(str(error))  # the search for the marker reports other errors
+        return False
+
+    def _ready_slots(self) -> Iterator[str]:
+        for replica in self.replicas:
+            # A replica that does not answer gives no evidence.
+            with suppress(ProbeError), self._connected(replica) as database:
+                database.has_marker(DOCTOR_PREFIX)
+                yield from database.subscribed_slots()
+
+    def _without_horizon(self) -> Finding:
+        mark = "document" if self.primary.kind == "mongodb" else "comment"
+        detail = f"lacks the {mark} that lets writers delete old markers, so it grows"
+        advice = creation_command(self.primary.kind, for_cluster=self.for_cluster)
+        if self.for_cluster:
+            advice = f"when all monitors and applications have this release, run `{advice}`"
+        return Finding("warning", self.subject, f"{MARKER_TABLE} {detail}", advice)
+
+    def _explain(self, error: ProbeError, rights: str) -> Finding:
+        if isinstance(error, WouldStopSubscribers):
+            return Finding("failed", self.subject, str(error), error.next_step)
+        create = creation_command(self.primary.kind, for_cluster=self.for_cluster)
+        return explain(self.subject, str(error), rights=rights, create=create)
