@@ -103,6 +103,20 @@ def seed(request: pytest.FixtureRequest) -> int:
     return zlib.crc32(name.encode())
 
 
+@pytest.fixture
+def rendezvous_server(request: pytest.FixtureRequest):
+    """Replaces the fixture of the kit, so that our tests take the paths that users run."""
+    from rendezvous_raft.testing import TestServer
+
+    with TestServer(as_in_production="registers_in_threads" not in request.fixturenames) as server:
+        yield server
+
+
+@pytest.fixture
+def registers_in_threads() -> None:
+    """Gives `rendezvous_server` the kit's default, for tests that intercept methods of a client."""
+
+
 @dataclass(frozen=True)
 class RedisServer:
     """A Redis of this test process alone, on loopback, without persistence."""

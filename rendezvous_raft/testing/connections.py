@@ -39,6 +39,7 @@ from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.testing.in_process import AnswerStream, CallFailed, InProcessNode
 
 T = TypeVar("T")
+ClientT = TypeVar("ClientT", Client, AsyncClient)
 P = ParamSpec("P")
 
 ENDPOINT = "test-server:1"
@@ -57,7 +58,7 @@ class DirectClient(Client):
     def __init__(self, node: InProcessNode, *, region: str, timeout: Seconds) -> None:
         super().__init__(ENDPOINT, region=region, timeout=timeout, retry=ONCE)
         self._transport = _DirectTransport(node)
-        self._mistakes = Mistakes(strict_names=False, now_s=lambda: node.clock.wall_ms() / 1000)
+        self._mistakes = _mistakes(node)
 
 
 class DirectAsyncClient(AsyncClient):
@@ -69,7 +70,20 @@ class DirectAsyncClient(AsyncClient):
     def __init__(self, node: InProcessNode, *, region: str, timeout: Seconds) -> None:
         super().__init__(ENDPOINT, region=region, timeout=timeout, retry=ONCE)
         self._transport = _DirectAsyncTransport(node)
-        self._mistakes = Mistakes(strict_names=False, now_s=lambda: node.clock.wall_ms() / 1000)
+        self._mistakes = _mistakes(node)
+
+
+def client_of_port(
+    kind: type[ClientT], address: str, node: InProcessNode, *, region: str, timeout: Seconds
+) -> ClientT:
+    """Returns a client of the SDK's own class, which alone registers writes on its stream."""
+    client = kind(address, region=region, timeout=timeout, retry=ONCE)
+    client._mistakes = _mistakes(node)  # noqa: SLF001
+    return client
+
+
+def _mistakes(node: InProcessNode) -> Mistakes:
+    return Mistakes(strict_names=False, now_s=lambda: node.clock.wall_ms() / 1000)
 
 
 class _DirectTransport(SyncTransport):
@@ -203,7 +217,9 @@ class GrpcPort(grpc.GenericRpcHandler):
         parsed = parse(request) if isinstance(request, bytes) else self._received(request, parse)
         with self._errors_sent(context):
             sent = context.invocation_metadata()
-            stream = node.open_stream(path, parsed, context.time_remaining(), sent).result()
+            # A stream of calls outlasts any jump of the clock. gRPC ends it at its real deadline.
+            timeout_s = context.time_remaining() if isinstance(request, bytes) else None
+            stream = node.open_stream(path, parsed, timeout_s, sent).result()
             if not context.add_callback(partial(_close, node, stream)):
                 _close(node, stream)
             yield from _messages(node, stream)

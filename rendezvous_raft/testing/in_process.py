@@ -10,11 +10,13 @@ import asyncio
 import os
 import platform
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
+from copy import deepcopy
+from dataclasses import replace
 from functools import lru_cache, partial
 from importlib import metadata
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -35,8 +37,12 @@ from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.health import HealthChecks
 from rendezvous_raft.server.api.rpcs import Call, RpcHandlers
+from rendezvous_raft.server.api.series import Series, calls_of
 from rendezvous_raft.testing.clock import ServerClock, SkippingLoop
 from rendezvous_raft.types import NodeName, Region
+
+if TYPE_CHECKING:
+    from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 
 T = TypeVar("T")
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
@@ -159,10 +165,16 @@ class InProcessNode:
         on_call: Receives the name and the request of each call before the node serves it. An error
             that it raises ends the call.
         on_idle: Called on the event loop each time before it waits, because nothing is left to do.
+        batches: Whether `Execute` serves its items together, as in production. Otherwise each item
+            passes the method of a single call.
     """
 
     def __init__(
-        self, *, on_call: Callable[[str, Message], None], on_idle: Callable[[], None]
+        self,
+        *,
+        on_call: Callable[[str, Message], None],
+        on_idle: Callable[[], None],
+        batches: bool = False,
     ) -> None:
         self._on_call = on_call
         self._loop = SkippingLoop(on_idle)
@@ -183,7 +195,7 @@ class InProcessNode:
         self.node.names.expects_monitors = False
         self.reporter = FailureReporter(status=self.node.status, logger=get_logger())
         self._drain = DrainSignal()
-        self.methods = self._create_methods()
+        self.methods = self._create_methods(batches=batches)
         """The gRPC methods by path."""
         self._in_progress: dict[asyncio.Timeout, None] = {}
         self._quiet = asyncio.Event()
@@ -201,7 +213,7 @@ class InProcessNode:
         self._thread.start()
         started.wait()
 
-    def _create_methods(self) -> dict[str, Method]:
+    def _create_methods(self, *, batches: bool) -> dict[str, Method]:
         node, reporter = self.node, self.reporter
         checks = HealthChecks(
             node=node,
@@ -220,6 +232,10 @@ class InProcessNode:
                 node, node, checks, version=metadata.version("rendezvous-raft")
             ),
         }
+        if batches:
+            execute = metadata_service.rpcs(node, reporter=reporter, drain=self._drain)["Execute"]
+            serve = partial(self._serve_stream, execute.method)
+            services[metadata_service.DESCRIPTOR]["Execute"] = replace(execute, method=serve)
         handlers = RpcHandlers(node=node, metrics=_metrics(), reporter=reporter)
         return {
             f"/{service.full_name}/{name}": Method(
@@ -263,13 +279,43 @@ class InProcessNode:
         request: Message,
         call: Call,
     ) -> T:
-        """Serves a call until it is answered, or until `end_calls`."""
         self._on_call(name, request)
+        return await self._until_ended(method(request, call))
+
+    async def _serve_stream(
+        self, method: Callable[..., Awaitable[T]], batches: AsyncIterator[Any], call: Call
+    ) -> T:
+        reported = (await self._report_items(batch, call) async for batch in batches)
+        return await self._until_ended(method(reported, call))
+
+    async def _report_items(self, batch: pb.ExecuteRequest, call: Call) -> pb.ExecuteRequest:
+        """Reports each call of a batch. Answers those that must fail, and returns the others."""
+        items: list[pb.ExecuteItem] = []
+        for one in calls_of(deepcopy(batch), self.node.limits):  # it changes its argument
+            items += map(one.item, range(len(one.sequences))) if isinstance(one, Series) else [one]
+        passed, failed = [], []
+        for item in items:
+            try:
+                if name := item.WhichOneof("operation"):
+                    self._on_call(name, getattr(item, name))
+                passed.append(item)
+            except errors.RendezvousError as error:
+                failed.append({"sequence": item.sequence, "failure": self.reporter.failure(error)})
+        if failed:
+            del batch.items[:]
+            batch.items.extend(passed)
+            output = metadata_service.DESCRIPTOR.methods_by_name["Execute"].output_type
+            response: Callable[..., Message] = GetMessageClass(output)
+            await call.write(response(results=failed, takes_series=True))
+        return batch
+
+    async def _until_ended(self, answer: Awaitable[T]) -> T:
+        """Serves a call until it is answered, or until `end_calls`."""
         limit = asyncio.timeout(None)
         self._in_progress[limit] = None
         try:
             async with limit:
-                return await method(request, call)
+                return await answer
         except TimeoutError:
             if self._end is None or not limit.expired():
                 raise

@@ -7,10 +7,12 @@ import inspect
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
 from typing import Self
+from weakref import WeakSet
 
 from google.protobuf.message import Message
 
@@ -21,7 +23,13 @@ from rendezvous_raft.core.model import Branch
 from rendezvous_raft.errors import InternalError, RendezvousError
 from rendezvous_raft.node.calls import BranchClosing
 from rendezvous_raft.testing.clock import ServerClock
-from rendezvous_raft.testing.connections import DirectAsyncClient, DirectClient, GrpcPort
+from rendezvous_raft.testing.connections import (
+    ClientT,
+    DirectAsyncClient,
+    DirectClient,
+    GrpcPort,
+    client_of_port,
+)
 from rendezvous_raft.testing.in_process import METHODS, InProcessNode
 from rendezvous_raft.types import Region
 
@@ -68,6 +76,11 @@ class TestServer:
     All methods can be called from any thread, also within a running event loop. They include what
     your code has begun in the background, for example the registration of a write.
 
+    Args:
+        as_in_production: By default, each write is registered at once and on its own, so that a
+            test can ask for it. With True, `client()` and `async_client()` connect to `address`,
+            calls travel in batches, and a write is registered only when somebody may ask for it.
+
     Example:
         ```python
         with TestServer() as server:
@@ -81,7 +94,10 @@ class TestServer:
 
     __test__ = False  # pytest must not collect it where a test module imports it
 
-    def __init__(self) -> None:
+    def __init__(self, *, as_in_production: bool = False) -> None:
+        self._as_in_production = as_in_production
+        self._clients: WeakSet[Client | AsyncClient] = WeakSet()
+        """Those with a connection."""
         self._calls: list[RecordedCall] = []
         self._failures: list[tuple[str, RendezvousError]] = []
         self._actions: deque[Callable[[], object]] = deque()
@@ -90,10 +106,13 @@ class TestServer:
         """What the actions have raised."""
         self._port: GrpcPort | None = None
         self._port_opens = threading.Lock()
-        self._node = InProcessNode(on_call=self._on_call, on_idle=self._on_idle)
+        self._node = InProcessNode(
+            on_call=self._on_call, on_idle=self._on_idle, batches=as_in_production
+        )
         self.clock: ServerClock = self._node.clock
         """The clock of the server. Tests can advance it instead of sleeping."""
-        onlookers.add(self)  # A test may ask for any write, also for that of a plain web request.
+        if not as_in_production:
+            onlookers.add(self)  # A test may ask for any write, also that of a plain web request.
 
     @property
     def address(self) -> str:
@@ -113,7 +132,7 @@ class TestServer:
         return self._calls
 
     def client(self, region: str = "", *, timeout: Seconds = 10.0) -> Client:
-        """Returns a client that calls the node directly, without a network.
+        """Returns a client of the node. It needs no network, except with `as_in_production`.
 
         It does not retry, so your code sees the errors of `fail_next` at once.
 
@@ -121,11 +140,20 @@ class TestServer:
             region: The region that the caller runs in. Empty: waits look at all regions.
             timeout: Default timeout of a call.
         """
+        if self._as_in_production:
+            return self._connect(Client, region, timeout)
         return DirectClient(self._node, region=region, timeout=timeout)
 
     def async_client(self, region: str = "", *, timeout: Seconds = 10.0) -> AsyncClient:
         """Returns the same as `client`, for asyncio. It works in every event loop."""
+        if self._as_in_production:
+            return self._connect(AsyncClient, region, timeout)
         return DirectAsyncClient(self._node, region=region, timeout=timeout)
+
+    def _connect(self, kind: type[ClientT], region: str, timeout: Seconds) -> ClientT:
+        client = client_of_port(kind, self.address, self._node, region=region, timeout=timeout)
+        self._clients.add(client)
+        return client
 
     def open_branches(self, service: str = "", region: str = "") -> list[str]:
         """Returns the ids of the registered branches that are not visible yet.
@@ -225,7 +253,6 @@ class TestServer:
             AssertionError: An action of `when_blocked` or an error of `fail_next` was not used.
             BaseException: What an action of `when_blocked` has raised.
         """
-        onlookers.discard(self)
         background.finish()
         self._stop()
         actions, self._actions = self._actions, deque()
@@ -236,12 +263,19 @@ class TestServer:
             raise AssertionError(f"no call came to raise the {failures[0][1]!r} of fail_next")
 
     def _stop(self) -> None:
+        onlookers.discard(self)
         acting = self._acting
         if acting is not None:
             acting.join(ACTION_S_MAX)
         self._node.close()
         if self._port is not None:
             self._port.close()
+        with ThreadPoolExecutor(1) as thread:  # the caller may be within an event loop
+            for client in self._clients:
+                if isinstance(client, AsyncClient):
+                    thread.submit(asyncio.run, client.close()).result()
+                else:
+                    client.close()
         if self._faults:
             raise self._faults.pop(0)
 

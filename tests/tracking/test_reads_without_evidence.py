@@ -114,7 +114,7 @@ def test_the_context_is_found_in_the_shapes_of_brokers(message):
 
 
 @pytest.fixture
-def outage(rendezvous_server, monkeypatch):
+def outage(rendezvous_server, registers_in_threads, monkeypatch):
     """Clients whose registrations of writes hang until `end()`."""
     is_over = threading.Event()
     client, async_client = rendezvous_server.client("us"), rendezvous_server.async_client("us")

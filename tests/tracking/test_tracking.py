@@ -64,7 +64,7 @@ class HeldRegistrations:
 
 
 @pytest.fixture
-def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[HeldRegistrations]:
+def held(monkeypatch: pytest.MonkeyPatch, registers_in_threads) -> Iterator[HeldRegistrations]:
     held = HeldRegistrations()
     register, register_async = Client.register_branch, AsyncClient.register_branch
 
@@ -197,6 +197,7 @@ def test_a_refused_branch_does_not_take_its_batch_with_it(rendezvous_server, hel
 
 
 @both
+@pytest.mark.usefixtures("registers_in_threads")
 def test_during_an_outage_readers_wait_and_writers_do_not(
     write: Write,
     rendezvous_server: TestServer,

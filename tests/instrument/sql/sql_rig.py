@@ -275,7 +275,7 @@ class Rig(ExitStack):
         self.servers, self.driver, self.sql = servers, driver.partition("@")[0], servers.sql
         self.sql("DELETE FROM items", "DELETE FROM rendezvous_branches")
         servers.replicate()
-        self.node = self.enter_context(TestServer())
+        self.node = self.enter_context(TestServer(as_in_production=True))
         self.client = self.node.client("us")
         self._runner = self.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
 
