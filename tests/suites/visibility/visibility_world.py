@@ -55,6 +55,9 @@ class Transport:
     def excuse_refusal(self, error, sent_at):
         """It has no certificate that could be replaced."""
 
+    def send_scouts(self, call):
+        """It has only one node."""
+
     async def send(self, call, attempt):
         world = self.world
         timeout_s = call.prepare(attempt, time.monotonic())
