@@ -319,7 +319,8 @@ async def test_giving_way_prevents_nothing_unless_a_write_arrived(world, order, 
     released, _ = await asyncio.gather(waits["a"], waits["b"])
     assert not released.timed_out
     assert released.prevented_inconsistency == has_arrival
-    assert world.node.waits_released == 1  # the count of the compat ports
+    # The compat ports also count a wait that was blocked until the other one began.
+    assert world.node.waits_released == int(has_arrival or order == "ab")
 
 
 async def test_only_a_reader_that_gives_up_counts_as_timed_out(world):
