@@ -22,10 +22,11 @@ from google.protobuf.message import Message
 
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _calls, _messages, checks, results
+from rendezvous_raft.client import _calls, _messages, argument_types, checks, results
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._messages import AnswerT, Method, ResultT, freshness
 from rendezvous_raft.client._policy import ANY, Retries, RetryPolicy
+from rendezvous_raft.client.argument_types import names_wrong_types
 from rendezvous_raft.client.arguments import (
     BranchSpec,
     CloseSpec,
@@ -109,6 +110,9 @@ class AsyncClient:
         retry: RetryPolicy | None = None,
         strict_names: bool = False,
     ) -> None:
+        argument_types.check(AsyncClient.__init__, {"region": region, "retry": retry})
+        if hooks is not None and (isinstance(hooks, type) or not hasattr(hooks, "attempt_ended")):
+            raise InvalidArgument.for_field("hooks", "must be an instance of Hooks")
         self.endpoints: tuple[str, ...] = parse_endpoints(endpoints)
         """The endpoints, nearest first."""
         self.region = region
@@ -162,8 +166,11 @@ class AsyncClient:
             ...     request.context.encode()
             '1;r=r1;z=mail'
         """
+        if zone is not None:
+            checks.check_text("zone", zone)
         if request_id is None:
             return RequestScope(self._new_request_id(), zone=zone, is_new=True)
+        checks.check_text("request_id", request_id)
         return RequestScope(checks.checked_id("request_id", request_id), zone=zone)
 
     def renew_connections(self) -> None:
@@ -204,6 +211,7 @@ class AsyncClient:
 
     # MetadataService: writes.
 
+    @names_wrong_types
     async def register_request(
         self, request_id: str | None = None, *, timeout: Seconds | None = None
     ) -> results.RegisterRequestResult:
@@ -268,11 +276,17 @@ class AsyncClient:
             AlreadyExists: Another branch has this id.
             BranchNotFound: The parent is unknown.
         """
-        request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
-        spec = service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
-        draft = _messages.draft_of(request_id, (spec,), session, self._ids, is_single=True)
-        await_s = optional_seconds("await_registration", await_registration)
-        call = Call(_messages.REGISTER_BRANCH, draft, self._timeout_s(timeout, await_s), session)
+        try:
+            request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
+            spec = service, regions, branch_id, tag, zone, parent_branch_id, monitored, locator
+            draft = _messages.draft_of(request_id, (spec,), session, self._ids, is_single=True)
+            await_s = optional_seconds("await_registration", await_registration)
+            call = Call(
+                _messages.REGISTER_BRANCH, draft, self._timeout_s(timeout, await_s), session
+            )
+        except argument_types.MISTAKES as error:
+            argument_types.blame(AsyncClient.register_branch, locals(), error)
+            raise
         call.await_registration_s = await_s
         return await self._call(call)
 
@@ -303,14 +317,21 @@ class AsyncClient:
             LimitExceeded: The branches exceed a limit, such as 512 KiB for all of them together.
             BranchNotFound: A parent is unknown.
         """
-        request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
-        specs = map(_messages.fields_of, branches)
-        draft = _messages.draft_of(request_id, specs, session, self._ids, is_single=False)
-        await_s = optional_seconds("await_registration", await_registration)
-        call = Call(_messages.REGISTER_BRANCHES, draft, self._timeout_s(timeout, await_s), session)
+        try:
+            request_id, session = checks.find_or_start_request(request_id, self._new_request_id)
+            specs = map(_messages.fields_of, branches)
+            draft = _messages.draft_of(request_id, specs, session, self._ids, is_single=False)
+            await_s = optional_seconds("await_registration", await_registration)
+            call = Call(
+                _messages.REGISTER_BRANCHES, draft, self._timeout_s(timeout, await_s), session
+            )
+        except argument_types.MISTAKES as error:
+            argument_types.blame(AsyncClient.register_branches, locals(), error)
+            raise
         call.await_registration_s = await_s
         return await self._call(call)
 
+    @names_wrong_types
     async def close_branch(
         self,
         branch_id: str,
@@ -354,6 +375,7 @@ class AsyncClient:
             )
         )
 
+    @names_wrong_types
     async def close_branches(
         self,
         closes: Sequence[CloseSpec],
@@ -395,6 +417,7 @@ class AsyncClient:
 
     # MetadataService: waits and other reads.
 
+    @names_wrong_types
     async def wait_request(  # tidy: allow function-lines: half of them document the arguments
         self,
         request_id: str | None = None,
@@ -502,6 +525,7 @@ class AsyncClient:
                 wait_s = max(wait_s - result.blocked_for, _calls.WAIT_PART_S_MIN)
         return _calls.end_wait(parts, services, on_timeout)
 
+    @names_wrong_types
     async def check_request(
         self,
         request_id: str | None = None,
@@ -571,6 +595,7 @@ class AsyncClient:
             return replace(result, status=Status.OPEN)
         return result
 
+    @names_wrong_types
     async def check_request_by_regions(
         self,
         request_id: str | None = None,
@@ -602,6 +627,7 @@ class AsyncClient:
         )
         return await self._call(Call(_messages.CHECK_BY_REGIONS, request, self._timeout_s(timeout)))
 
+    @names_wrong_types
     async def fetch_dependencies(
         self,
         request_id: str | None = None,
@@ -641,6 +667,7 @@ class AsyncClient:
             Call(_messages.FETCH_DEPENDENCIES, request, self._timeout_s(timeout))
         )
 
+    @names_wrong_types
     async def describe_request(
         self,
         request_id: str | None = None,
@@ -686,6 +713,7 @@ class AsyncClient:
         )
         return await self._call(Call(_messages.DESCRIBE_REQUEST, request, self._timeout_s(timeout)))
 
+    @names_wrong_types
     async def list_requests(
         self,
         *,
@@ -811,17 +839,21 @@ class AsyncClient:
         Raises:
             RendezvousError: The stream ended.
         """
-        request = pb.SubscribeRequest(
-            service=service,
-            region=self.region if region is None else region,
-            tags=check_names("tags", tags),
-            group=group,
-            resume_revision=checks.check_revision("resume_revision", resume_revision),
-            cluster_identity=checks.identity_number(resume_cluster),
-            batches=True,
-            observe_only=observe_only,
-            shard=shard,
-        )
+        try:
+            request = pb.SubscribeRequest(
+                service=service,
+                region=self.region if region is None else region,
+                tags=check_names("tags", tags),
+                group=group,
+                resume_revision=checks.check_revision("resume_revision", resume_revision),
+                cluster_identity=checks.identity_number(resume_cluster, "resume_cluster"),
+                batches=True,
+                observe_only=observe_only,
+                shard=shard,
+            )
+        except argument_types.MISTAKES as error:
+            argument_types.blame(AsyncClient.subscribe, locals(), error)
+            raise
         async with aclosing(self._stream(_messages.SUBSCRIBE, request)) as answers:
             async for succeeded, events in answers:
                 for event in events:
@@ -861,14 +893,18 @@ class AsyncClient:
             RendezvousError: The stream ended. If `error.retryable` is true, watch again.
         """
         await_s = optional_seconds("await_registration", await_registration)
-        request_id, session = find_request(request_id)
-        request = pb.WatchRequestRequest(
-            request_id=request_id,
-            scope=_messages.described_scope(scope),
-            required_branches=check_names("required_branches", required_branches),
-            open_only=open_only,
-            **freshness(session, min_revision, consistency),
-        )
+        try:
+            request_id, session = find_request(request_id)
+            request = pb.WatchRequestRequest(
+                request_id=request_id,
+                scope=_messages.described_scope(scope),
+                required_branches=check_names("required_branches", required_branches),
+                open_only=open_only,
+                **freshness(session, min_revision, consistency),
+            )
+        except argument_types.MISTAKES as error:
+            argument_types.blame(AsyncClient.watch_request, locals(), error)
+            raise
         if await_s is not None:
             _messages.set_duration(request, "await_registration", await_s)
         async with aclosing(self._stream(_messages.WATCH_REQUEST, request)) as descriptions:
@@ -887,6 +923,7 @@ class AsyncClient:
         request = admin.GetClusterStatusRequest()
         return await self._call(Call(_messages.CLUSTER_STATUS, request, self._timeout_s(timeout)))
 
+    @names_wrong_types
     async def digest(
         self, *, min_revision: int = 0, cluster_identity: str = "", timeout: Seconds | None = None
     ) -> results.DigestResult:
@@ -931,12 +968,14 @@ class AsyncClient:
         Raises:
             RendezvousError: The transfer ended. Start again with an empty file.
         """
+        argument_types.check(AsyncClient.save_snapshot, {"local": local})
         request = admin.SaveSnapshotRequest(local=local)
         async with aclosing(self._stream(_messages.SAVE_SNAPSHOT, request)) as parts:
             async for succeeded, part in parts:
                 succeeded()
                 yield part
 
+    @names_wrong_types
     async def transfer_leadership(self, target: str = "", *, timeout: Seconds | None = None) -> str:
         """Makes another node the leader, and returns its name.
 
@@ -955,6 +994,7 @@ class AsyncClient:
             Call(_messages.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout))
         )
 
+    @names_wrong_types
     async def init_cluster(
         self, without: Sequence[str] = (), *, timeout: Seconds | None = None
     ) -> results.InitClusterResult:
@@ -977,6 +1017,7 @@ class AsyncClient:
         request = admin.InitClusterRequest(without=check_names("without", without))
         return await self._call(Call(_messages.INIT_CLUSTER, request, self._timeout_s(timeout)))
 
+    @names_wrong_types
     async def add_member(self, member: MemberSpec, *, timeout: Seconds | None = None) -> None:
         """Adds a node to the cluster. Blocks until a majority has stored the change.
 
@@ -1001,6 +1042,7 @@ class AsyncClient:
         )
         await self._call(Call(_messages.ADD_MEMBER, request, self._timeout_s(timeout)))
 
+    @names_wrong_types
     async def remove_member(self, name: str, *, timeout: Seconds | None = None) -> None:
         """Removes a node from the cluster. Blocks until a majority has stored the change.
 
@@ -1036,6 +1078,7 @@ class AsyncClient:
                 return services
             request = admin.ListServicesRequest(after=page.names[-1])
 
+    @names_wrong_types
     async def forget_service(
         self, service: str, *, region: str = "", timeout: Seconds | None = None
     ) -> tuple[str, ...]:
@@ -1101,6 +1144,7 @@ class AsyncClient:
         except RendezvousError as error:
             call.fail(error)
             self._transport.send_scouts(call)  # the caller may wait again
+            self._transport.yield_to_exit()
             raise
         self._mistakes.check(result)
         return result
@@ -1125,6 +1169,7 @@ class AsyncClient:
             raise  # the stream has reached its maximum age, which says nothing about the endpoint
         except RendezvousError as error:
             retries.note(method.kind, endpoint, error, clock.monotonic())
+            self._transport.yield_to_exit()
             raise
 
     def _timeout_s(self, timeout: Seconds | None, blocking_s: float | None = None) -> float:
@@ -1135,4 +1180,5 @@ class AsyncClient:
 
     def _check_open(self) -> None:
         if self._transport.closed:
+            self._transport.yield_to_exit()
             raise RuntimeError("the client is closed; create a new one")

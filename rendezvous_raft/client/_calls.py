@@ -6,6 +6,7 @@ Both clients and the registrations of the background share this module. Nothing 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, cast
@@ -39,6 +40,7 @@ from rendezvous_raft.context import LOST, Session, current_session
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     NotFound,
+    ProposalTimeout,
     RendezvousError,
     RequestExpired,
     VisibilityUnknown,
@@ -52,12 +54,13 @@ if TYPE_CHECKING:
 
 WAIT_S_MAX = NodeLimits().wait_timeout_ms_max / 1_000
 """Timeout of a wait for which the caller gives none."""
-_PATIENCE_MS_MAX = 2**32 - 1
 WAIT_PART_S_MIN = 0.1
 """Shortest timeout of a later call, if a wait needs several."""
 RETRY_S_MIN = 0.1
 """Time that must be left for a retry, or a tenth of the timeout if that is less. A shorter attempt
 may time out before it learns that the node is down, which would leave a write in doubt."""
+_PATIENCE_MS_MAX = 2**32 - 1
+_ATTEMPT_TIME = re.compile(r"^((?:no answer from|not sent to) \S+) within \S+ s")
 
 
 class Routes:
@@ -302,6 +305,8 @@ class Call(Generic[AnswerT, ResultT]):
         A branch whose registration may have succeeded stays in the context, so that waits require
         it.
         """
+        if self.attempt.deadline < self._started_at + self.timeout_s or self.attempt.number > 1:
+            self._name_whole_time(error)
         if error.revision is not None:
             self._fold(_proven_by_read(error.revision), error.cluster_identity)
         if not self.registers:
@@ -313,6 +318,18 @@ class Call(Generic[AnswerT, ResultT]):
             )
         elif self.session is not None:
             self.session.withdraw(self.registers)
+
+    def _name_whole_time(self, error: RendezvousError) -> None:
+        """Corrects the message of a timeout, which knows only the time of one attempt."""
+        whole_s = min(clock.monotonic() - self._started_at, self.timeout_s + self.extra_s)
+        message, count = _ATTEMPT_TIME.subn(rf"\1 within {round(whole_s, 2):g} s", error.message)
+        if (
+            not count
+            and self.attempt.number > 1
+            and isinstance(error, DeadlineExceeded | ProposalTimeout)
+        ):
+            message += f" (the call with its retries took {round(whole_s, 2):g} s)"
+        error.message, error.args = message, (message,)
 
 
 class Scout:

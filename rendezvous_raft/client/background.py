@@ -6,6 +6,9 @@ it closes, and the process does so before it exits.
 
 Registrations are records, which `batches.py` hands to the stream when `thread` calls it. All code
 that blocks runs through `run_in_thread`.
+
+Python 3.12 starts no thread once the process has begun to exit. The work then uses the threads that
+exist, or that of its caller, and makes blocking calls.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ RUNNING_MAX = 1_000
 """Threads of `run_in_thread`."""
 FINISH_S_MAX = 10.0
 """How long a client or the process waits for the last calls."""
+BACKLOG_S_MAX = 20.0
+"""How much longer the exit waits for queued branches while their cluster answers."""
 SILENCE_S = 1.5
 """`is_down` takes a cluster for down when it has answered nothing for this long."""
 EXIT_SILENCE_S = 4.0
@@ -121,6 +126,58 @@ class Scheduler:
                 continue
 
 
+class _Background(Scheduler):
+    """The scheduler of the work. If the exit allows no thread, those who wait run its functions."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.lacks_thread = False
+        self.helper: int | None = None
+        """The thread that stands in at the moment."""
+        self._due: list[_Due] = []
+        self._helping = threading.Lock()
+
+    def start(self) -> queue.SimpleQueue[_Due]:
+        """Starts the thread. Raises `RuntimeError` if it cannot, except during the exit."""
+        try:
+            return super().start()
+        except RuntimeError:
+            if not is_exiting():
+                raise
+        self.lacks_thread = True
+        return self._inboxes.setdefault(os.getpid(), _queue.SimpleQueue())  # the work is limited
+
+    def stand_in(self) -> bool:
+        """Calls the next function that is due, if there is no thread. Returns whether it did."""
+        if not (self.lacks_thread and self._helping.acquire(blocking=False)):
+            return False
+        try:
+            inbox, due, self.helper = self.start(), self._due, threading.get_ident()
+            while not inbox.empty():
+                heapq.heappush(due, inbox.get())
+            if is_due := bool(due) and due[0][0] <= clock.monotonic():
+                _call(*heapq.heappop(due)[2:])
+            return is_due
+        finally:
+            self.helper = None
+            self._helping.release()
+
+
+def is_exiting() -> bool:
+    """Returns whether the main thread has ended. Python has no public sign of that."""
+    return bool(getattr(threading, "_SHUTTING_DOWN", False))
+
+
+def can_start_threads() -> bool:
+    """Returns False if the process exits, and Python starts no more threads."""
+    if is_exiting():
+        try:
+            threading.Thread(daemon=True).start()
+        except RuntimeError:
+            return False
+    return True
+
+
 def are_threads_patched() -> bool:
     """Returns whether a new thread is a greenlet."""
     return threading.get_ident.__module__ != "_thread"
@@ -133,7 +190,7 @@ def _call(function: Callable[..., object], arguments: tuple[object, ...]) -> Non
         _log.exception("A background function of the Rendezvous client has failed")
 
 
-thread = Scheduler("rendezvous-background")
+thread = _Background("rendezvous-background")
 """Sends registrations, and takes their answers."""
 gathering: set[Any] = set()
 """The `StreamBatches` whose next batch is not due yet."""
@@ -145,9 +202,9 @@ backlogs: dict[Backlog, object] = {}
 """The lanes of `batches.py` that have work, and the client of each."""
 _threads: dict[object, object] = {}
 """The futures of the threads that run, and the client of each."""
-_late_s_left = FINISH_S_MAX if getattr(threading, "_SHUTTING_DOWN", False) else 0.0
+_late_s_left = FINISH_S_MAX if is_exiting() else 0.0
 """How long writes may still wait for themselves, because no exit handler will. That is also so
-if an exit handler imports this module. Python has no public sign that these handlers run."""
+if an exit handler imports this module."""
 
 
 def is_current() -> bool:
@@ -276,12 +333,14 @@ def _finish(client: object, deadline_s: float, gives_up: Callable[[], bool]) -> 
             while work in pending or work in _threads:
                 if clock.monotonic() >= deadline_s or gives_up():
                     return
-                time.sleep(POLL_S)
+                if not thread.stand_in():
+                    time.sleep(POLL_S)
 
 
 def finish_for_exit() -> None:
     """Waits for all work, but not for the end of an outage. Counts and logs what is left."""
     _finish_unless_down(_working_clients(), FINISH_S_MAX)
+    _finish_unless_down({one for one in pending.copy().values() if not is_down(one)}, BACKLOG_S_MAX)
     _report_unfinished()
 
 
@@ -326,6 +385,8 @@ def _at_exit() -> None:
 def finish_if_late(client: object) -> None:
     """Waits for the work that an exit handler begins after the exit has waited for all others."""
     global _late_s_left  # noqa: PLW0603
+    if thread.helper == threading.get_ident():
+        return  # the caller is waiting already
     if _late_s_left > 0 and threading.current_thread() is threading.main_thread():
         deadline_s = clock.monotonic() + _late_s_left
         _finish_unless_down([client], _late_s_left)
@@ -333,6 +394,8 @@ def finish_if_late(client: object) -> None:
         if _late_s_left <= 0 or is_down(client):
             _late_s_left = 0.0
             _report_unfinished()
+    elif thread.lacks_thread and not is_down(client):
+        _finish_unless_down([client], FINISH_S_MAX)
 
 
 def offer_summaries(client: object, session: Session | None = None) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 import os
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict, deque
 from collections.abc import Callable
@@ -297,7 +298,7 @@ def _start_worker(client: object, work: Callable[[], None]) -> BaseException | N
     """Returns why the worker cannot start, or None."""
     worker = background.run_in_thread(client, work)
     error = worker.exception() if worker.done() else None
-    if isinstance(error, Overloaded) and background.is_current():
+    if isinstance(error, Overloaded) and (background.is_current() or background.is_exiting()):
         work()  # Python 3.12 starts no thread while the process waits for its last writes.
         return None
     return error
@@ -329,6 +330,9 @@ class StreamBatches(Batches[BranchT]):
             return
         if is_urgent:
             background.thread.call_soon(partial(_start, [branch], self._end, is_urgent=True))
+            while background.thread.lacks_thread and branch in self._unfinished:
+                if not background.thread.stand_in():  # its writer would wait in vain
+                    time.sleep(background.POLL_S)
             return
         self._new.append(branch)
         self.request_ids.add(branch.session.request_id)

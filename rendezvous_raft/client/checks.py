@@ -80,6 +80,12 @@ def checked_id(name: str, value: str) -> str:
     return value
 
 
+def check_text(name: str, value: object) -> None:
+    """Raises `InvalidArgument` if a value is not a string."""
+    if not isinstance(value, str):
+        raise InvalidArgument.for_field(name, f"must be str, not {type(value).__name__}")
+
+
 def check_names(name: str, values: Sequence[str]) -> Sequence[str]:
     """Returns a sequence of names.
 
@@ -122,13 +128,16 @@ def check_revision(name: str, value: int) -> int:
     return value
 
 
-def identity_number(cluster_identity: str) -> int:
+def identity_number(cluster_identity: str, name: str = "cluster_identity") -> int:
     """Returns the identity of a cluster as messages carry it. 0: not known.
 
     Raises:
         InvalidArgument: It is neither empty nor 16 hex digits.
     """
-    return int(check_cluster_identity(cluster_identity) or "0", 16)
+    try:
+        return int(check_cluster_identity(cluster_identity) or "0", 16)
+    except InvalidArgument as error:
+        raise InvalidArgument.for_field(name, error.message.partition(": ")[2]) from None
 
 
 def check_policy(name: str, value: str) -> None:
@@ -137,7 +146,7 @@ def check_policy(name: str, value: str) -> None:
     Raises:
         InvalidArgument: It has another value.
     """
-    if value not in {"raise", "proceed"}:
+    if not isinstance(value, str) or value not in {"raise", "proceed"}:
         raise InvalidArgument.for_field(name, 'must be "raise" or "proceed"')
 
 

@@ -16,12 +16,14 @@ the same channels as the synchronous one. gRPC's threads wait for the answers an
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import re
 import sys
 import threading
+import time
 import weakref
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from types import MethodType
@@ -33,6 +35,7 @@ from google.protobuf.message import Message
 from rendezvous_raft.client import background
 from rendezvous_raft.client._calls import Call, Routes, Scout
 from rendezvous_raft.client._connections import (
+    LONG_CALLS_PER_CONNECTION,
     STREAM_S_MAX,
     Connections,
     Metadata,
@@ -46,8 +49,17 @@ from rendezvous_raft.client._errors import (
     has_lost_connection,
 )
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
-from rendezvous_raft.client._pipeline import Item, Loop, Pipeline, StreamCall, call_in, timer
+from rendezvous_raft.client._pipeline import (
+    Item,
+    Loop,
+    Pipeline,
+    StreamCall,
+    call_in,
+    crowd_s,
+    timer,
+)
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
+from rendezvous_raft.client.checks import check_text
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -95,6 +107,10 @@ READ_AHEAD = 4
 LOOP_CHECK_S = 60.0
 """How often a thread looks whether the event loop that it waits for was closed."""
 
+EXIT_BEGINS_S = 0.25
+EXIT_ENDS_S = 3.0
+"""When a process that closes its client as a last step is expected to begin and end its exit."""
+
 _ENDPOINT = re.compile(r"(\[[0-9a-fA-F:.%]+\]|[^\s/:@\[\]]+):(?P<port>[0-9]{1,5})")
 
 
@@ -112,12 +128,15 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
             texts = parse_list(endpoints)
         except ValueError as error:
             raise InvalidArgument.for_field("endpoints", str(error)) from None
+    texts = list(texts) if isinstance(cast("object", texts), Iterable) else [cast("str", texts)]
+    for text in texts:
+        check_text("endpoints", text)
     parsed = tuple(dict.fromkeys(text.strip() for text in texts if text.strip()))
     if not parsed:
         raise InvalidArgument.for_field("endpoints", "must name at least one host:port")
     for endpoint in parsed:
         found = _ENDPOINT.fullmatch(endpoint)
-        if found is None or not 0 < int(found["port"]) < 65_536:
+        if found is None or not endpoint.isprintable() or not 0 < int(found["port"]) < 65_536:
             from rendezvous_raft.settings.urls import hide_passwords  # noqa: PLC0415 - rare
 
             raise InvalidArgument.for_field(
@@ -132,6 +151,7 @@ class Transport:
     """What both transports have in common."""
 
     _files: WatchedFiles | None = None
+    _closed_by_main_at = -math.inf
     metadata: Metadata = ()
     """What a relay adds to each gRPC call. Set it before the first one."""
     router: Routes | None = None
@@ -203,6 +223,9 @@ class Transport:
                 self._explaining_close(),
                 self._here().connection(endpoint, is_long=is_long) as connection,
             ):
+                if call.wait_s is not None:
+                    extra_s = crowd_s(LONG_CALLS_PER_CONNECTION * connection.key[1])
+                    timeout_s, call.extra_s = timeout_s + extra_s, max(call.extra_s, extra_s)
                 yield connection.stub(method), RealTimeout(timeout_s)
         except grpc.RpcError as error:
             failed = cast("FailedCall", error)  # the error is the call, but its type hides that
@@ -223,11 +246,35 @@ class Transport:
             pipeline.submit(item)
             pipeline.flush_soon(loop)
             return item
+        try:
+            if background.can_start_threads():
+                return self._start_alone(call, attempt, partial(call_in, loop, wake))
+        except RuntimeError:  # the exit may have begun in between
+            if not background.is_exiting():
+                raise
+        if loop is timer:  # it must not block
+            raise not_sent()
+        return self._send_blocking(call, attempt, partial(call_in, loop, wake))
+
+    def _start_alone(
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: Callable[[], None]
+    ) -> Sent[AnswerT]:
         with ExitStack() as stack:
             stub, timeout_s = stack.enter_context(self._alone(call, attempt))
             future = stub.future(call.request, timeout=timeout_s, metadata=self.metadata or None)
-            future.add_done_callback(lambda _: call_in(loop, wake))
+            future.add_done_callback(lambda _: ended())
             return _Unary(future, stack.pop_all(), partial(self._note_shards, call, attempt))
+
+    def _send_blocking(
+        self, call: Call[AnswerT, ResultT], attempt: Attempt, ended: Callable[[], None]
+    ) -> Sent[AnswerT]:
+        """Makes an attempt in the caller's thread. Every other kind of gRPC call starts one."""
+        with self._alone(call, attempt) as (stub, timeout_s):
+            response = stub(call.request, timeout=timeout_s, metadata=self.metadata or None)
+        item = Item(call, attempt, ended, None)
+        item.result = response
+        ended()
+        return item
 
     def send_scouts(self, call: Call[AnswerT, ResultT]) -> None:
         """Lets the timer's thread send the scouts that a call needs, if any. Never blocks."""
@@ -314,7 +361,21 @@ class Transport:
                 raise not_sent() from None
             raise
 
+    def yield_to_exit(self) -> None:
+        """Delays the error of a daemon thread briefly if the main thread has closed the client.
+
+        That is usually the last step of a process. The daemon thread would race with the exit,
+        and print a part of its traceback.
+        """
+        if self.closed and threading.current_thread().daemon and not background.is_current():
+            closed_at = self._closed_by_main_at
+            time.sleep(max(0.0, closed_at + EXIT_BEGINS_S - clock.monotonic()))
+            if background.is_exiting():
+                time.sleep(max(0.0, closed_at + EXIT_ENDS_S - clock.monotonic()))
+
     def _close(self) -> None:
+        if threading.current_thread() is threading.main_thread():
+            self._closed_by_main_at = clock.monotonic()
         self.closed = True
         # Not those from before a monkey patch, which may have broken the threads that serve them.
         connections = self._by_process.pop((os.getpid(), has_green_threads()), None)
@@ -372,7 +433,9 @@ class AsyncTransport(Transport):
 
     async def finish(self, client: object) -> None:
         """Waits until the calls of a client that continue in the background have ended."""
-        if background.running(client):
+        if not background.can_start_threads():
+            background.finish(client)
+        elif background.running(client):
             await asyncio.to_thread(background.finish, client)
 
     async def close(self) -> None:

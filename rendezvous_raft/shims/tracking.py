@@ -29,9 +29,9 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from dataclasses import dataclass
 from typing import Any
 
-from rendezvous_raft.client import AsyncClient, Client
+from rendezvous_raft.client import AsyncClient, Client, argument_types
 from rendezvous_raft.client.arguments import BranchSpec
-from rendezvous_raft.client.checks import find_request
+from rendezvous_raft.client.checks import check_text, find_request
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import ID_BYTES_MAX
@@ -81,9 +81,13 @@ class _Writes:
     _client: Client | AsyncClient
 
     def __init__(self, service: str, regions: Sequence[str], tag: str, layout: str) -> None:
+        check_text("service", service)
         if isinstance(regions, str) or not regions:
             # The first monitor that sees a write without regions would close it for all readers.
             raise InvalidArgument.for_field("regions", "must be a list of one or more names")
+        argument_types.check(
+            _Writes.__init__, {"service": service, "regions": regions, "tag": tag or ""}
+        )
         self.layout = Layout(layout)
         """See `WriteTracker`."""
         self.service = service
@@ -98,6 +102,9 @@ class _Writes:
         """Begins to register a branch of the current request. Every write of a shim starts here."""
         request_id, session = find_request(None)  # raises the explanation if there is none
         assert session is not None  # noqa: S101 - for the type checker
+        if branch_id is not None or type(locator) is not bytes:  # the background could only log it
+            given = {"branch_id": branch_id or None, "locator": locator or b""}
+            argument_types.check(_Writes._own_write, given)
         if branch_id is not None and branch_id in self._rejected:
             branch_id = None
         if branch_id is not None:

@@ -15,7 +15,7 @@ OpenClient = Callable[..., Twin]
 StartNode = Callable[[], Awaitable[FakeNode]]
 
 
-async def call(client: Twin, name: str, *args: Any, **kwargs: Any) -> Any:
+async def call(client: Twin, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Calls either twin; the synchronous one in a thread, which takes the context along."""
     method = getattr(client, name)
     if isinstance(client, AsyncClient):
@@ -23,7 +23,7 @@ async def call(client: Twin, name: str, *args: Any, **kwargs: Any) -> Any:
     return await asyncio.to_thread(method, *args, **kwargs)
 
 
-async def collect(client: Twin, name: str, *args: Any, **kwargs: Any) -> list[Any]:
+async def collect(client: Twin, name: str, /, *args: Any, **kwargs: Any) -> list[Any]:
     """Everything that an iterator of either twin gives."""
     iterator = getattr(client, name)(*args, **kwargs)
     if isinstance(client, AsyncClient):

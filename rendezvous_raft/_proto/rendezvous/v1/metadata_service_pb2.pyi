@@ -1048,7 +1048,7 @@ class WaitRequestResponse(_message.Message):
 
     @_builtins.property
     def open_branches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.OpenBranch]:
-        """After a timeout: up to 10 of the branches that are still open."""
+        """After a timeout: up to 10 of the branches that are still open. A busy node may list none."""
 
     @_builtins.property
     def unregistered_branches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

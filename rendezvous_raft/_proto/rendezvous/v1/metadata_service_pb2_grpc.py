@@ -262,6 +262,8 @@ class MetadataServiceServicer(object):
     def Subscribe(self, request, context):
         """Streams the monitored branches of a service that are open in a region: first those that are
         open now, then a SYNCED event, then new branches and closes as they happen.
+        A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
+        lists what it knows to be open, but sends SYNCED only with `observe_only`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

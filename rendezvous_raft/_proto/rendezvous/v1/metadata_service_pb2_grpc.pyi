@@ -97,6 +97,8 @@ class MetadataServiceStub:
     Subscribe: _grpc.UnaryStreamMultiCallable[_metadata_service_pb2.SubscribeRequest, _metadata_service_pb2.SubscribeResponse]
     """Streams the monitored branches of a service that are open in a region: first those that are
     open now, then a SYNCED event, then new branches and closes as they happen.
+    A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
+    lists what it knows to be open, but sends SYNCED only with `observe_only`.
     """
 
 @_typing.type_check_only
@@ -167,6 +169,8 @@ class MetadataServiceAsyncStub(MetadataServiceStub):
     Subscribe: _aio.UnaryStreamMultiCallable[_metadata_service_pb2.SubscribeRequest, _metadata_service_pb2.SubscribeResponse]  # type: ignore[assignment]
     """Streams the monitored branches of a service that are open in a region: first those that are
     open now, then a SYNCED event, then new branches and closes as they happen.
+    A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
+    lists what it knows to be open, but sends SYNCED only with `observe_only`.
     """
 
 class MetadataServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -318,6 +322,8 @@ class MetadataServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_metadata_service_pb2.SubscribeResponse], _abc.AsyncIterator[_metadata_service_pb2.SubscribeResponse]]:
         """Streams the monitored branches of a service that are open in a region: first those that are
         open now, then a SYNCED event, then new branches and closes as they happen.
+        A node that is cut off from its cluster ends the stream with the code `no_leader`. It still
+        lists what it knows to be open, but sends SYNCED only with `observe_only`.
         """
 
 def add_MetadataServiceServicer_to_server(servicer: MetadataServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
