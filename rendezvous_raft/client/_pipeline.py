@@ -78,7 +78,7 @@ TIMER_S_PER_CALL = 0.00001
 """With many calls, the timer runs more rarely."""
 CROWD_CALLS_MIN = 100
 CROWD_S_PER_CALL = 0.001
-CROWD_S_MAX = 4.0
+CROWD_S_MAX = 10.0
 """The extra time of a wait for each call beyond the first ones, and for all of them."""
 NEXT_TIMEOUT_S = 1.0
 EXTRA_S_MAX = 30.0
@@ -408,7 +408,8 @@ class Pipeline:
         item.allow(extra_s)
         if item.stream is not None:
             planned = item.deadline - item.extra_s
-            item.allow(min(item.stream.timed_out_at + NEXT_TIMEOUT_S - planned, EXTRA_S_MAX))
+            next_by = item.stream.timed_out_at + NEXT_TIMEOUT_S + extra_s
+            item.allow(min(next_by - planned, EXTRA_S_MAX))
         if item.deadline <= clock.monotonic():
             return False
         self._set_timer(item.deadline)

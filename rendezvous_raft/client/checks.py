@@ -140,7 +140,7 @@ def identity_number(cluster_identity: str, name: str = "cluster_identity") -> in
         raise InvalidArgument.for_field(name, error.message.partition(": ")[2]) from None
 
 
-def check_policy(name: str, value: str) -> None:
+def check_policy(name: str, value: object) -> None:
     """Checks an argument of the type `OnMissing` or `OnTimeout`.
 
     Raises:

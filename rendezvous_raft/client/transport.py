@@ -107,6 +107,8 @@ READ_AHEAD = 4
 LOOP_CHECK_S = 60.0
 """How often a thread looks whether the event loop that it waits for was closed."""
 
+UNARY_COST = 3
+"""A unary wait costs about as much as this many waits on the shared stream."""
 EXIT_BEGINS_S = 0.25
 EXIT_ENDS_S = 3.0
 """When a process that closes its client as a last step is expected to begin and end its exit."""
@@ -224,7 +226,7 @@ class Transport:
                 self._here().connection(endpoint, is_long=is_long) as connection,
             ):
                 if call.wait_s is not None:
-                    extra_s = crowd_s(LONG_CALLS_PER_CONNECTION * connection.key[1])
+                    extra_s = UNARY_COST * crowd_s(LONG_CALLS_PER_CONNECTION * connection.key[1])
                     timeout_s, call.extra_s = timeout_s + extra_s, max(call.extra_s, extra_s)
                 yield connection.stub(method), RealTimeout(timeout_s)
         except grpc.RpcError as error:

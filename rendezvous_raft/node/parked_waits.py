@@ -59,6 +59,11 @@ SMALL_BRANCHES_MAX = 8
 """A wait for so few branches costs less than its parking, and takes no turns with others."""
 LISTED_TIMEOUTS_MAX = 32
 """While more waits have timed out, a busy node lists no open branches of large requests."""
+CROWD_WAITS_MIN = 100
+CROWD_S_PER_WAIT = 0.001
+CROWD_S_MAX = 10.0
+"""The extra time to catch up for each wait beyond the first ones, and for all of them. Taking in
+thousands of waits can delay a read barrier past their timeouts, although the leader is well."""
 SHARE = 4
 """Evaluating waits takes at most one part in this many of the event loop's time."""
 
@@ -154,6 +159,8 @@ class ParkedWaits:
     async def _catch_up(self, waiter: Waiter) -> None:
         query = waiter.query
         fresh_by_s = waiter.end_s if query.timeout_s else waiter.deadline_s
+        crowd_s = max(0, self._admission.waits - CROWD_WAITS_MIN) * CROWD_S_PER_WAIT
+        fresh_by_s = min(fresh_by_s + min(crowd_s, CROWD_S_MAX), waiter.deadline_s)
         try:
             await become_fresh(
                 self._replicator, self._admission, query.freshness, fresh_by_s, query.request_id
