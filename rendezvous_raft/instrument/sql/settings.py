@@ -119,7 +119,7 @@ class MysqlSettings:
     async def _read(cls, ask: Ask) -> MysqlSettings:
         values, account, grants = [await ask(one) for one in _MYSQL_READ]
         # `sql_select_limit` can cut the list before its last name.
-        if not (values and account and grants) or max(values)[0] != "time_zone":
+        if not (values and account and grants) or all(row[0] != "time_zone" for row in values):
             raise Different("the server does not show its settings")
         rights = account[0][0], *sorted(row[0] for row in grants)
         return cls(tuple(sorted((name, value) for name, value in values)), rights)

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import log, util
 from sqlalchemy.engine import Engine
 from sqlalchemy.engine.default import DefaultExecutionContext
-from sqlalchemy.pool import _ConnectionRecord
+from sqlalchemy.pool.base import _ConnectionRecord
 
 from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import primary
