@@ -188,7 +188,10 @@ ISOLATION = ("transaction_isolation", "tx_isolation")
 """MySQL has only the first name, and MariaDB before 11.1 only the second."""
 COMMIT_ORDER = "replica_preserve_commit_order"
 """A server with this variable can commit the transactions of its primary in another order."""
-_MYSQL_READ_ONLY = "IF(CONCAT(@@global.read_only) IN ('0', 'OFF'), '0', '1')"
+# Aurora's readers set only the second variable.
+_MYSQL_READ_ONLY = (
+    "IF(CONCAT(@@global.read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only, '0', '1')"
+)
 _MAY_SEE_TRIGGERS = "privilege_type = 'TRIGGER' AND REPLACE(grantee, '''', '') = CURRENT_USER()"
 
 MYSQL = Dialect(
@@ -215,7 +218,9 @@ FROM (SELECT 1) one LEFT JOIN (
     # The upper bits of UUID_SHORT() are the time at which the server started.
     identify=f"SELECT CONCAT(CONNECTION_ID()), IF({_MYSQL_READ_ONLY} = '1', '',"
     " CONCAT_WS(':', @@hostname, @@port, @@server_id, UUID_SHORT() >> 24, DATABASE()))",
-    oldest_transaction="SELECT COALESCE(CONCAT(UNIX_TIMESTAMP(MIN(trx_started))), '')"
+    # InnoDB gives this time in the zone of the machine, whatever that of the session is.
+    oldest_transaction="SELECT COALESCE(CONCAT(UNIX_TIMESTAMP("
+    "CONVERT_TZ(MIN(trx_started), 'SYSTEM', @@time_zone))), '')"
     " FROM information_schema.innodb_trx WHERE trx_rows_modified > 0",
     from_unix_time="FROM_UNIXTIME",
     matches="REGEXP",

@@ -30,6 +30,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.sql import dialects
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
 from rendezvous_raft.protocol import horizon
@@ -157,6 +158,16 @@ def test_a_horizon_of_a_clock_that_was_ahead_covers_no_new_write(rig):
     with request():
         rig.connect().execute(INSERT)
         assert is_held(rig.connect("us"))
+
+
+@using(["pymysql"])
+def test_the_age_of_a_transaction_does_not_depend_on_the_time_zone(rig):
+    rig.connect(autocommit=False).execute(INSERT)
+    tidier, answers = rig.connect(), set()
+    for zone in ("SYSTEM", "-05:00", "+09:00"):
+        tidier.execute(f"SET time_zone = '{zone}'")
+        answers.update(*tidier.execute(dialects.MYSQL.oldest_transaction))
+    assert len(answers - {""}) == len(answers) == 1
 
 
 @using(BOTH)
