@@ -31,7 +31,7 @@ ClientCall = Callable[..., Any]
 """Calls the method of a client that the first argument names, and blocks for its result."""
 
 _log = logging.getLogger(__name__)
-_ids = IdFactory()
+_ids = IdFactory(now_ms=clock.time_ms)
 _GENERATED = re.compile(r"(.+)-[0-9A-Z]{26}(?::.*)?")
 
 

@@ -117,7 +117,7 @@ class Client:
         """The region that the caller runs in. Empty: not given."""
         self._default_timeout_s = checks.check_timeout("timeout", timeout)
         self._hooks = hooks
-        self._ids = IdFactory()
+        self._ids = IdFactory(now_ms=clock.time_ms)
         self._mistakes = Mistakes(strict_names=strict_names)
         policy, chance = retry or RetryPolicy(), secrets.SystemRandom().random
         self._routes = Routes(Retries(self.endpoints, policy, chance=chance), region)

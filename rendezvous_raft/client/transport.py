@@ -231,6 +231,9 @@ class Transport:
                 yield connection.stub(method), RealTimeout(timeout_s)
         except grpc.RpcError as error:
             failed = cast("FailedCall", error)  # the error is the call, but its type hides that
+            if call.wait_s is not None:  # a crowd may have come after this wait, so allow a retry
+                calls = sum(one.uses for one in tuple(self._here().open))
+                call.extra_s = max(call.extra_s, UNARY_COST * crowd_s(calls))
             raise error_from_call(failed, method.kind, endpoint, timeout_s) from error
 
     def start(

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from io import BytesIO
 
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
-from rendezvous_raft.system import clock
 
 _CROCKFORD = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _TO_DIGITS = _CROCKFORD.encode() * 8
@@ -25,7 +25,7 @@ _FOREIGN = re.compile(ID_ALPHABET.replace("[", "[^", 1))
 
 
 def _now_ms() -> int:
-    return clock.time_ns() // 1_000_000
+    return time.time_ns() // 1_000_000
 
 
 @lru_cache(maxsize=256)

@@ -37,6 +37,7 @@ from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import ID_BYTES_MAX
 from rendezvous_raft.protocol.markers import Layout, bid_of
 from rendezvous_raft.protocol.shard_map import with_hint
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import (
     confirm_writes,
     is_confirming,
@@ -72,7 +73,7 @@ asyncio, the error can also be a `CancelledError`."""
 REJECTED_MAX = 1_000
 """Rejected writes that a tracker remembers."""
 
-_ids = IdFactory()
+_ids = IdFactory(now_ms=clock.time_ms)
 
 
 class _Writes:

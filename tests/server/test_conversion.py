@@ -316,7 +316,9 @@ async def test_subscription_events(front: FrontEnd, batches: bool, lengths: list
     assert bare == ([pb.SubscriptionEvent()] * 2 if batches else events)
     call.cancel()
     await front.node.subscription_ended.wait()
-    assert front.node.arguments("subscribe") == [SubscriptionKey("post", "eu", ("t", ""), "g", 9)]
+    assert front.node.arguments("subscribe") == [
+        SubscriptionKey("post", "eu", ("t", ""), "g", 9, needs_leader=True)
+    ]
     assert [event.kind for event in events] == [
         pb.SUBSCRIPTION_EVENT_KIND_OPEN,
         pb.SUBSCRIPTION_EVENT_KIND_SYNCED,
