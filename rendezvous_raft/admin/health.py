@@ -144,7 +144,7 @@ async def _digest(
     if status is None:
         return MemberDigest(name, None, answer.problem, is_up=False)
     if difference := status.diverged or _other_history(status, ready):
-        return MemberDigest(name, None, f"diverged: {difference}", has_diverged=True)
+        return MemberDigest(name, None, difference, has_diverged=True)
     newest = max(ready, key=lambda one: one.revision, default=status)
     revision = newest.revision if status.ready else 0
     try:

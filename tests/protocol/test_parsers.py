@@ -42,7 +42,7 @@ SQL = (
     "use `a`; /* a /* b */ */ WITH x AS (DELETE FROM \"t\") SELECT f($a$b$a$, E'\\'', %(n)s, $1)"
     " -- c\n; set local a.b = 1; /*!5 xa commit 'x', 0x1 */; # d\ncommit prepared 'x'"
 )
-ODD = [*"\0\n \t%\\'\"@:;,=&![]{}()-_.0e²٣İ", "%ff", "9" * 30, "1e999", "null"]
+ODD = [*"\0\n \t%\\'\"@:;,=&![]{}()-_.0e²٣İ\udcff", "%ff", "9" * 30, "1e999", "null"]
 
 
 def read_context(text):
@@ -172,6 +172,7 @@ def test_any_text_gives_a_value_or_the_documented_error(name, seed):
         ("masking", "", "://:"),
         ("hook", "timeout=", "://:"),
         ("address", "", "://:"),
+        ("mysql", "use a; ", "$use"),
         ("quoted-list", '["a",', "["),
         ("baggage", "rendezvous", ", "),
     ],

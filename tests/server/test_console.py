@@ -131,7 +131,7 @@ def test_a_failing_disk_and_a_stopped_diverged_member_stay_visible() -> None:
     leader = view_of("n1", members=listed, disk_warnings=["damaged"])
     stopped = merging.Answer("n2", "eu", "n2", error=errors.Unreachable("refused"))
     members = merged([leader, stopped])["shards"][0]["members"]
-    assert [one["warnings"] for one in members] == [["damaged"], ["it has diverged: at 7"]]
+    assert [one["warnings"] for one in members] == [["damaged"], ["at 7"]]
 
 
 def test_a_revoked_node_does_not_report_the_members_that_refuse_it_as_down() -> None:

@@ -72,7 +72,7 @@ def test_a_sound_node_is_ready(node: ScriptedNode) -> None:
         ({"cut_off": "the disk hangs"}, "[-]raft the disk hangs"),
         (
             {"halted": "x", "cut_off": "x", "diverged": "at 7"},
-            f"[-]halted this member has diverged: at 7; {AFTER_DIVERGENCE}",
+            f"[-]halted at 7; {AFTER_DIVERGENCE}",
         ),
         ({"halted": "unknown command v3"}, "[-]halted unknown command v3"),
         ({"read_only": "disk full"}, "[-]disk disk full"),

@@ -161,7 +161,7 @@ def _raft_detail(status: ClusterStatus) -> str:
 
 def _halt_detail(status: ClusterStatus) -> str:
     if status.diverged:
-        return f"this member has diverged: {status.diverged}; {AFTER_DIVERGENCE}"
+        return f"{status.diverged}; {AFTER_DIVERGENCE}"
     return _reason(status.halted)
 
 

@@ -196,7 +196,7 @@ def _member(node: Answer, listed: View) -> View:
     else:
         health, problem = "down", node.reason
     if not node.view and listed.get("diverged"):
-        warnings.append(f"it has diverged: {listed['diverged']}")
+        warnings.append(listed["diverged"])
     return {
         "name": node.name,
         "region": node.region,

@@ -139,7 +139,7 @@ class HealthTimer:
     def _check_half_failures(self, status: ClusterStatus) -> None:
         """Logs the faults of links and disks with which the node keeps running."""
         has_own_line = status.halted or status.read_only or status.waiting
-        if status.cut_off and not (self._cut_off or has_own_line):
+        if status.term and status.cut_off and not (self._cut_off or has_own_line):
             self._logger.warning("node_cut_off", reason=status.cut_off)
         if status.damaged_snapshots > self._damaged_snapshots:
             reason = status.damaged_snapshot or "the node has written a new snapshot in its place"

@@ -10,6 +10,7 @@ import asyncio
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from collections import defaultdict
@@ -277,6 +278,35 @@ async def test_the_wrong_member_was_removed(running: Site) -> None:
     await running.write("meanwhile")
     await running.follow("The wrong member was removed")
     await check_complete(running, "before", "meanwhile")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("first", "last", "kept"), [(1, 2, "later"), (2, 5, "forgotten")])
+async def test_a_member_has_diverged(running: Site, first: int, last: int, kept: str) -> None:
+    site, title, image = running, "A member has diverged", running.root / "image"
+    await site.shell("rendezvous check health --wait 25s")
+    # An image from an earlier run would be recognised, and would lose its vote.
+    site._processes["us-1"].send_signal(signal.SIGSTOP)
+    await site.stop("ap-1", grace_s=0.0)
+    await site.shell(f"cp -a /var/lib/rendezvous {image}", "us-1")
+    site._processes["us-1"].send_signal(signal.SIGCONT)
+    for _ in range(2):  # the second write stores that the first one is committed
+        await site.write("forgotten")
+    await site.stop("eu-1", grace_s=0.0)
+    await site.lose("us-1")
+    image.rename(site.data_dir("us-1"))
+    await site.start("us-1", "ap-1")
+    async with site.client("10.0.2.10:7600") as client:
+        for _ in range(30):
+            await client.register_branch("posts", regions=["eu"], request_id="later")
+    await site.start("eu-1")
+    await site.shell("until rendezvous check health | grep 'eu-1.*has diverged'; do :; done")
+    await site.shell("rendezvous cluster digest 2>&1 | grep 'different states'")
+
+    await site.follow(title, last=1)
+    await site.follow(title, first=first, last=last)
+    await site.follow(title, first=5)
+    await check_complete(site, "before", kept)
 
 
 @pytest.mark.long
