@@ -128,15 +128,17 @@ class PartCapture(_Watch):
         orders = state.settled_order, state.open_order, state.overdue_order
         self._orders = [[(key, order[key]) for key in share(order)] for order in orders]
         past = _PastParts(state.past).rows() if state.past else ()
+        sizes = [len(order) for order in orders]
+        copied: list[Row] = [
+            ["head", state.revision, state.time_ms, state.version, *sizes],
+            ["counters", state.request_sequence, state.branch_sequence],
+            *map(_lease_row, share(state.leases.values())),
+            *map(_member_row, share(state.group_members.values())),
+            *(_sharding_rows(state.sharding) if state.sharding else ()),
+        ]
+        copied.extend(["announced", key, *names] for key, names in state.announced.items() if names)
         self._others: Iterator[Row] = itertools.chain(
-            [
-                ["head", state.revision, state.time_ms, state.version, *map(len, orders)],
-                ["counters", state.request_sequence, state.branch_sequence],
-                *map(_lease_row, share(state.leases.values())),
-                *map(_member_row, share(state.group_members.values())),
-                *(["announced", key, *names] for key, names in state.announced.items() if names),
-                *(_sharding_rows(state.sharding) if state.sharding else ()),
-            ],
+            copied,
             (["number", *item] for item in share(state.numbers.items())),
             (["look-up", key, *found] for key, found in share(state.look_ups.items())),
             itertools.islice((row for row in past if row[0] != "unjudged"), part, None, parts),
