@@ -36,7 +36,12 @@ class Cluster(VirtualCluster):
     def served(self, **fields):
         deadline_s = self.clock.monotonic_s() + 30
         return SimpleNamespace(
-            deadline_s=deadline_s, may_delay=False, permit=None, ids=lambda _: None, **fields
+            deadline_s=deadline_s,
+            may_delay=False,
+            permit=None,
+            sequence=None,
+            ids=lambda _: None,
+            **fields,
         )
 
     async def register(self, request_id, branch_id, regions=("us",), service="shop", **more):
