@@ -21,6 +21,7 @@ from redis import Redis
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
+from support.waiting import until
 
 from rendezvous_raft import (
     AsyncClient,
@@ -39,6 +40,7 @@ from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagatio
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.lab.stores.redis import RedisStore
+from rendezvous_raft.monitor import close_visible_branches
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.tracking.writes import Write
 
@@ -94,8 +96,9 @@ def test_a_response_leaves_when_all_regions_have_the_writes_of_its_path(world):
     for odd in ({"PATH_INFO": "//keys/1"}, {"SCRIPT_NAME": "/api"}):
         answer = site.test_client().post("/keys/1", environ_overrides=odd)
         assert (answer.text, world.open()) == ("1", 0)
+    world.server.calls.clear()
     site.test_client().post("/other")
-    assert (world.open(), world.counted()) == (1, {})
+    assert (world.server.calls, world.counted()) == ([], {})
 
 
 def test_a_hold_covers_a_commit_in_the_teardown_and_writes_of_a_stream(world):
@@ -205,12 +208,28 @@ async def test_a_task_holds_for_the_writes_of_its_sender(world):
         assert (await hold_async(30), world.open(), hold(-1)) == (True, 0, True)
 
 
-def test_a_page_holds_for_the_writes_in_its_cookie(world):
+async def test_a_page_holds_for_the_writes_in_its_cookie(world):
+    """Nobody has registered the write, so the monitor of each region must look it up."""
     receive(cookie=True, cookie_secret="s" * 16)
     site = flask.Flask("keys")
-    site.post("/", endpoint="revoke")(lambda: world.write() or flask.redirect("/", 303))
-    site.get("/", endpoint="announce")(lambda: [hold(30), world.open()])
-    assert site.test_client().post("/", follow_redirects=True).json == [True, 0]
+    found, operator = set(), world.server.async_client()
+
+    def watch(region):
+        client = world.server.async_client(region)
+        return close_visible_branches(client, "keys", lambda ids: found.add(region) or ids)
+
+    async def are_announced():
+        return len((await operator.list_services()).get("keys", ())) == 2
+
+    site.post("/", endpoint="revoke")(lambda: world.begin().committed() or flask.redirect("/", 303))
+    site.get("/", endpoint="announce")(lambda: [hold(30), sorted(found)])
+    async with asyncio.TaskGroup() as tasks:
+        monitors = [tasks.create_task(watch(region)) for region in KEYS.regions]
+        await until(are_announced, timeout_s=30)
+        page = await asyncio.to_thread(site.test_client().post, "/", follow_redirects=True)
+        for monitor in monitors:
+            monitor.cancel()
+    assert page.json == [True, ["eu", "us"]]
 
 
 @pytest.fixture

@@ -38,6 +38,7 @@ async def write_object(client, place, _):
 
 
 @pytest.mark.parametrize(("kind", "write"), [("dynamodb", write_item), ("s3", write_object)])
+@pytest.mark.usefixtures("registers_in_threads")
 async def test_a_monitor_finds_the_write_by_its_id(
     kind, write, moto_place, rendezvous_server, monkeypatch
 ):
