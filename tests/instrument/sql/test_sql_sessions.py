@@ -348,9 +348,9 @@ def test_nobody_waits_for_a_role_that_may_only_read(rig, standalone, autocommit,
             message = current_context().encode()  # without autocommit, within the transaction
             report.end("commit")
             assert rig.connect("us").execute(READ) == []
+        assert not rig.node.open_branches()  # also awaits the withdrawal, which the reader needs
         with elsewhere(message):
             assert rig.connect("us").execute(READ) == []
-    assert not rig.node.open_branches()
     assert not caplog.text
 
 
