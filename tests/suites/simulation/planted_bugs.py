@@ -394,7 +394,7 @@ PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (acks_rewind_and_followers_truncate, hostile, range(10)),
     (unverified_tail_is_committed, hostile, range(20)),
     (acks_of_earlier_terms_count, deaf_leaders, range(10, 50)),
-    (log_is_rewritten_in_place, slow_disks, range(60, 130)),
+    (log_is_rewritten_in_place, slow_disks, range(90, 160)),
     (log_cleared_behind_snapshot, slow_disks, range(10)),
     (nothing_is_synced, drawn, range(5)),
     (names_are_not_synced, drawn, range(5)),
