@@ -17,7 +17,7 @@ OLDEST = {
     "aiokafka": "0.11",
     "alembic": "1.5",
     "arq": "0.26",
-    "asyncpg": "0.27",
+    "asyncpg": "0.29",
     "boto3": "1.35",
     "botocore": "1.35",
     "celery": "5.3",

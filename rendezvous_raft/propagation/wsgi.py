@@ -195,7 +195,7 @@ class _Body:
         if self._steps is None:  # not earlier: if this fails, the server must still call `close`
             self._steps = self._request.run(iter, self._parts)
         try:
-            return self._request.run(next, self._steps)
+            return self._request.run(self._steps.__next__)
         finally:
             if self._hold is not None:
                 self._hold.wait()

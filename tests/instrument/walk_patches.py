@@ -107,6 +107,14 @@ def main():
             found = [view for view, look in VIEWS.items() if look(patch) != look(function)]
             found += refused_calls(function, hook)
             differences += [f"{owner.__name__}.{name}: {one}" for one in found]
+    adapter, cursor = (
+        import_module(ADAPTERS["psycopg2"]),
+        resolve_name("psycopg2.extras:DictCursor"),
+    )
+    ours = adapter._extend(cursor, adapter._Cursor).execute  # This adapter derives classes.
+    differences += [
+        f"DictCursor: {view}" for view, look in VIEWS.items() if look(ours) != look(cursor.execute)
+    ]
     json.dump({"patches": len(patches), "differences": differences}, sys.stdout, indent=1)
 
 

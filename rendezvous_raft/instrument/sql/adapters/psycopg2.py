@@ -11,6 +11,7 @@ import threading
 from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import cache, partial
+from inspect import isfunction
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -18,6 +19,7 @@ import psycopg2
 from psycopg2 import extensions, sql
 
 from rendezvous_raft.instrument.patcher import Hook
+from rendezvous_raft.instrument.signatures import by_position, looking_like, required_names
 from rendezvous_raft.instrument.sql import statements
 from rendezvous_raft.instrument.sql.call import outermost
 from rendezvous_raft.instrument.sql.catalog import Rows
@@ -234,10 +236,29 @@ def _extend(factory: Any, ours: type) -> Any:
         bases: tuple[type, ...] = (ours, factory)
         if ours is _Connection:
             bases = (ours, _Base) if factory is native else (ours, factory, _Base)
-        members = {"__module__": factory.__module__, "__slots__": (), _EXTENDED: factory}
+        members: dict[str, Any] = {
+            "__module__": factory.__module__,
+            "__slots__": (),
+            _EXTENDED: factory,
+        }
+        for name in vars(ours):
+            if isfunction(own := getattr(factory, name, None)):
+                members[name] = _in_place_of(own, ours, name)
         kind = _StandIn if type(factory) is type else type  # which finds any other metaclass
         subclass = _subclasses[id(factory)] = kind(factory.__name__, bases, members)
     return subclass
+
+
+def _in_place_of(own: Hook, ours: type, name: str) -> Hook:
+    """Returns our method with the signature that a subclass, such as `DictCursor`, has given it."""
+    names = required_names(own)
+
+    def method(*arguments: Any, **options: Any) -> Any:
+        if options:
+            arguments = by_position(names, arguments, options)
+        return vars(ours)[name](*arguments, **options)
+
+    return looking_like(own, method)
 
 
 def _convert(made: Any, ours: type) -> Any:
