@@ -79,7 +79,10 @@ class Availability:
                 text = f"a {e.task} that prefers {e.node} was not served ({e.error or 'no error'})"
                 self._limit("no progress", text, [(e.called_s, e.at_s)], excused)
             elif isinstance(e, history.Read) and e.copies and not e.final:
-                reads[e.store].append((e.at_s, e.at_s, e.granted))
+                samples = reads[e.store]
+                if samples and samples[-1][1] < e.called_s:  # perhaps nobody waited in between
+                    samples.append((e.called_s, e.called_s, True))
+                samples.append((e.at_s, e.at_s, e.granted))
         for store, samples in reads.items():
             text = f"no wait for data that had arrived in {store} was granted"
             self._limit("no progress", text, _streaks(samples, of=False), excused)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from chaos.history import History, Idled
+from chaos.history import History
 from chaos.hooks import Hooks
 from chaos.ledger import Ledger
 from chaos.nodes import Nodes
@@ -50,22 +49,11 @@ class Stage:
     short_faults: set[int] = field(default_factory=set)
     """The numbers of the short faults that have begun and not ended."""
     traffic: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set except in idle periods. A workload waits for it before it begins a request."""
+    """A workload waits for it before each request. `canary` clears it to pause the others."""
 
     def __post_init__(self) -> None:
         """Lets the load run."""
         self.traffic.set()
-
-    @contextmanager
-    def idle(self) -> Iterator[None]:
-        """Holds back all load until the block ends, so that heartbeats and feeds come to rest."""
-        began_s = time.monotonic()
-        self.traffic.clear()
-        try:
-            yield
-        finally:
-            self.traffic.set()
-            self.history.record(Idled(began_s=began_s))
 
     def state_of(self, node: str) -> Path:
         """Returns the data directory of a node."""

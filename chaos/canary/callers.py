@@ -42,10 +42,10 @@ async def write_in_background(client: AsyncClient, service: str, request_id: str
 
 
 class Callers:
-    """The clients that prefer one node."""
+    """The clients that prefer one node. `awake` is set except in idle periods."""
 
-    def __init__(self, stage: Stage, node: str) -> None:
-        self._stage, self._node = stage, node
+    def __init__(self, stage: Stage, node: str, awake: asyncio.Event) -> None:
+        self._stage, self._node, self._awake = stage, node, awake
         self._order = [node, *stage.nodes.others(node)]
         self._helpers = deque(stage.nodes.clients[name] for name in reversed(self._order))
         self._ids = (f"{SERVICE}-{node}-{number}" for number in itertools.count())
@@ -94,7 +94,7 @@ class Callers:
         first = [parked]
         try:
             await asyncio.sleep(PARKED_S)
-            await self._stage.traffic.wait()
+            await self._awake.wait()
             await self._insist(lambda one: one.close_branch(name, REGION, timeout=PROBE_S))
             await self._measure(
                 "reader",

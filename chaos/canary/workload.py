@@ -6,8 +6,8 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from functools import partial
 
 import structlog
@@ -25,6 +25,8 @@ HOLD_S = LIMIT_S + 6
 """Net time of a long fault under load. A violation needs some observations after the limit."""
 WALL_S_MAX = 120.0
 """The harness waits no longer than this for net time to pass."""
+SHED_AFTER_S = 8.0
+"""When a long fault has lost this much time, the other workloads pause and leave it their CPU."""
 UNNOTICED_S = 1.0
 """The idle period goes on for this long after the start of a fault."""
 CALL_PAUSE_S = 1.5
@@ -43,6 +45,8 @@ class CanaryWorkload:
         self._idle_s = idle_s
         self._stack = AsyncExitStack()
         self._lost = Spans()
+        self._awake = asyncio.Event()
+        self._awake.set()
         self._loops: list[asyncio.Task[None]] = []
         self._monitors: list[asyncio.Task[None]] = []
         self._is_draining = False
@@ -71,7 +75,7 @@ class CanaryWorkload:
         )
         stack.push_async_callback(_cancel, [meter])
         self._client = await stack.enter_async_context(connect(stage.nodes, stage.nodes.names))
-        self._callers = [Callers(stage, name) for name in stage.nodes.names]
+        self._callers = [Callers(stage, name, self._awake) for name in stage.nodes.names]
         stack.push_async_callback(self._close_callers)
         stack.push_async_callback(_cancel, self._monitors)
         stack.push_async_callback(_cancel, self._loops)
@@ -108,7 +112,7 @@ class CanaryWorkload:
 
         async def loop(step: Callable[[], Awaitable[None]]) -> None:
             while not self._is_draining:
-                await self._stage.traffic.wait()
+                await self._awake.wait()
                 if always or not self._stage.short_faults:
                     await step()
                 await asyncio.sleep(pause_s)
@@ -146,19 +150,40 @@ class CanaryWorkload:
         async def hold() -> None:
             await asyncio.sleep(UNNOTICED_S)
             idle.close()
-            if not await self._pass(HOLD_S):
+            began_s = time.monotonic()
+
+            def passed_s() -> float:
+                return self._lost.net_s(began_s, time.monotonic())
+
+            await self._pass(HOLD_S, lambda: time.monotonic() - began_s - passed_s() > SHED_AFTER_S)
+            self._stage.traffic.clear()
+            if not await self._pass(HOLD_S - passed_s()):
                 raise Void(f"the machine gave the run less than {HOLD_S:g} of {WALL_S_MAX:g} s")
 
         await self._restart_monitors()
         self._writes_per_s = OUTAGE_WRITES_PER_S if name == NO_QUORUM else WRITES_PER_S
         try:
             with ExitStack() as idle:
-                idle.enter_context(self._stage.idle())
+                idle.enter_context(self._idle())
                 await asyncio.sleep(self._idle_s)
                 await evidence(self._signals.are_scraped, "Prometheus did not answer")
                 return await CAUSES[name][1](turn, hold)
         finally:
             self._writes_per_s = WRITES_PER_S
+            self._stage.traffic.set()
+
+    @contextmanager
+    def _idle(self) -> Iterator[None]:
+        """Holds back all load until the block ends, so that heartbeats and feeds come to rest."""
+        began_s = time.monotonic()
+        self._awake.clear()
+        self._stage.traffic.clear()
+        try:
+            yield
+        finally:
+            self._awake.set()
+            self._stage.traffic.set()
+            self._stage.history.record(history.Idled(began_s=began_s))
 
     async def _pass(self, net_s: float, unless: Callable[[], bool] = lambda: False) -> bool:
         """Lets some net time pass. Returns False if the machine is too busy for that."""

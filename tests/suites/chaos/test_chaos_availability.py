@@ -58,10 +58,10 @@ def starved(share):
     return [h.Starved(at_s=now + share, began_s=now) for now in range(80)]
 
 
-def timeouts(*, copies):
+def timeouts(*, copies, times=DURING):
     post = {"store": "posts", "key": "p", "region": "us", "granted": False, "copies": copies}
     write = h.Written(at_s=1, store="posts", key="p", called_s=0, outcome=h.Outcome.UNKNOWN)
-    return [write, *(h.Read(at_s=now, called_s=now - 5, **post) for now in DURING)]
+    return [write, *(h.Read(at_s=now, called_s=now - 5, **post) for now in times)]
 
 
 HUNG = h.Hung(at_s=50, node="n1", began_s=20)
@@ -79,6 +79,7 @@ PASSING = {
     "a signal errs for a moment": run(blames={("/readyz", "n2"): range(30, 38)}),
     "the target of the fault is blamed, but serves": run(HUNG, fails={"n1": ()}),
     "waits time out for data that is missing": run(*timeouts(copies=0)),
+    "nobody waits between two timeouts": run(*timeouts(copies=1, times=(25, 45))),
 }
 FAILING = {
     "a monitor is served only after the fault": (run(served(21, 50)), "no progress"),
