@@ -1,4 +1,4 @@
-"""A website on Flask and PostgreSQL. It imports nothing of Rendezvous: `rendezvous run` starts it.
+"""A website on Flask and PostgreSQL. Its pages do not call Rendezvous: `rendezvous run` starts it.
 
 Its arguments are its port, the id of its parent process, and the URLs of a primary and a replica.
 """
@@ -16,6 +16,8 @@ import requests
 from flask import Flask, g, has_request_context, request
 from sqlalchemy import create_engine, text
 from werkzeug.serving import make_server
+
+from rendezvous_raft.client import evidence
 
 CALL_TIMEOUT_S = 60.0
 PARENT_POLL_S = 0.5
@@ -60,11 +62,16 @@ def create_app(primary_url: str, replica_url: str) -> Flask:
     return app
 
 
-def _note_counted(_: logging.LogRecord) -> bool:
-    """Notes that a read of the current request has gone ahead without evidence."""
-    if has_request_context():
-        g.is_counted = True
-    return True
+def _watch_counts() -> None:
+    """Notes in each request whether a read was counted. The log names only some such reads."""
+    count = evidence.count
+
+    def noting(reason: evidence.Reason, warning: str = "") -> None:
+        count(reason, warning)
+        if has_request_context():
+            g.is_counted = True
+
+    evidence.count = noting
 
 
 def main() -> None:
@@ -72,7 +79,7 @@ def main() -> None:
     port, parent, primary_url, replica_url = sys.argv[1:]
     logging.basicConfig(format="%(asctime)s %(name)s %(message)s")
     logging.getLogger("werkzeug").setLevel(logging.WARNING)
-    logging.getLogger("rendezvous_raft.client.evidence").addFilter(_note_counted)
+    _watch_counts()
     app = create_app(primary_url, replica_url)
     server = make_server("127.0.0.1", int(port), app, threaded=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()

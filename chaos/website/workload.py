@@ -230,7 +230,7 @@ class WebsiteWorkload:
                 granted=not has_given_up,
                 copies=page["copies"],
                 final=final,
-                detail=f"from {visit.writer} to {visit.reader} with {carrier}",
+                detail=f"from {visit.writer} to {visit.reader} with {carrier}: {page}",
             )
         )
 
