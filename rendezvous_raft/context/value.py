@@ -87,6 +87,25 @@ class RendezvousContext(_Snapshot):
     """The markers of instrumented writes. None: the sender names none, and may be older."""
 
     def __post_init__(self) -> None:
+        try:
+            self._check()
+        except (TypeError, AttributeError):
+            ids: object = self.unacknowledged
+            given: list[tuple[str, object, type]] = [
+                ("request_id", self.request_id, str),
+                ("zone", "" if self.zone is None else self.zone, str),
+                ("min_revision", self.min_revision, int),
+                ("cluster_identity", self.cluster_identity or "", str),
+                ("unacknowledged", ids, tuple),
+            ]
+            given += [("unacknowledged", one, str) for one in ids] if type(ids) is tuple else []
+            for name, found, kind in given:
+                if not isinstance(found, kind):
+                    reason = f"must be {kind.__name__}, not {type(found).__name__}"
+                    raise InvalidArgument.for_field(name, reason) from None
+            raise
+
+    def _check(self) -> None:
         check_request(self.request_id, self.zone)
         for branch_id in filterfalse(_is_id, self.unacknowledged):
             _check_id("unacknowledged", branch_id)

@@ -13,6 +13,7 @@ from twins import call, collect
 
 from rendezvous_raft.client import AsyncClient, BranchSpec, Client, CloseSpec, Hooks, MemberSpec
 from rendezvous_raft.client.results import ScopeDescription
+from rendezvous_raft.context import RendezvousContext
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.shims.tracking import WriteTracker
 
@@ -127,3 +128,12 @@ async def test_a_timeout_names_the_time_of_the_whole_call(start_node, open_clien
     with pytest.raises(RendezvousError) as raised:
         await call(client, "check_request", "r", timeout=0.5)
     assert 0.4 <= float(re.search(r"within (\S+) s", str(raised.value))[1]) <= 0.5
+
+
+@pytest.mark.parametrize(
+    "name", ["request_id", "zone", "min_revision", "cluster_identity", "unacknowledged"]
+)
+@pytest.mark.parametrize("value", [ID, (None,)], ids=ascii)
+def test_a_context(name, value):
+    with pytest.raises(InvalidArgument, match=name):
+        RendezvousContext(**{"request_id": "r", name: value})
