@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 import click
@@ -46,6 +46,7 @@ from rendezvous_raft.client.results import (
     WaitResult,
 )
 from rendezvous_raft.errors import (
+    NoLeader,
     RendezvousError,
     RequestExpired,
     RequestNotFound,
@@ -56,6 +57,7 @@ from rendezvous_raft.types import Consistency, Verdict, WaitOutcome
 WAIT_TIMEOUT_S = 30.0
 EXPLAIN_AFTER_S = 0.3
 """How long a wait must be blocked before it is explained."""
+REWATCH_PAUSE_S = 0.2
 LAST_LOOK_S = 1.0
 """Time for a last description after the wait has ended, to show the change that released it."""
 IGNORED_MAX = 20
@@ -260,6 +262,12 @@ class Explainer:
             self._print(text, {"looking_for": required})
 
     async def _watch(self, *, await_registration_s: float) -> None:
+        while True:
+            with suppress(NoLeader):  # the wait outlasts a node that is cut off, too
+                return await self._watch_one_node(await_registration_s)
+            await asyncio.sleep(REWATCH_PAUSE_S)
+
+    async def _watch_one_node(self, await_registration_s: float) -> None:
         arguments = self._arguments
         async with aclosing(
             self._client.watch_request(

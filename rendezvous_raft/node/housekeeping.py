@@ -38,6 +38,7 @@ from rendezvous_raft.node.ports import (
     IdSource,
     Replicator,
 )
+from rendezvous_raft.node.request_stream import RequestStreams
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import NodeName, Revision, Role, identity_text
@@ -62,6 +63,7 @@ class Housekeeping:
         groups: GroupKeeper,
         names: Names,
         subscriptions: Subscriptions,
+        request_streams: RequestStreams,
         set_stalled: Callable[[str | None], None],
     ) -> None:
         self._replicator = replicator
@@ -73,6 +75,7 @@ class Housekeeping:
         self._groups = groups
         self._names = names
         self._subscriptions = subscriptions
+        self._request_streams = request_streams
         self._expiry = Expiry(replicator, limits, ids, waits)
         self._started_ms = clock.wall_ms() - 1
         self._set_stalled = set_stalled
@@ -101,6 +104,7 @@ class Housekeeping:
             return
         self._waits.impatient.review()
         self._subscriptions.end_if_cut_off()
+        self._request_streams.end_if_cut_off()
         self._leases.end_strays()
         self._groups.keep()
         self._names.keep()

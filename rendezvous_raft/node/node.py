@@ -202,6 +202,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             groups=self._groups,
             names=self.names,
             subscriptions=self._subscriptions,
+            request_streams=self._request_streams,
             set_stalled=self._set_stalled,
         )
 
@@ -553,6 +554,7 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
             RequestExpired: the request has expired, before the call or since.
             LimitExceeded: too many requests are watched on this node.
             NoLeader, DeadlineExceeded: the node could not become as fresh as asked (G4).
+            NoLeader: this node is cut off from its cluster. Watch on another one.
             Draining, NotReady: this node shuts down or has halted. Watch on another one.
         """
         return self._request_streams.watch(query, self._descriptions.describe, deadline_s)

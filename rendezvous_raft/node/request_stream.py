@@ -8,12 +8,13 @@ no change can be missed between the first description and what follows it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 
 from rendezvous_raft import errors
 from rendezvous_raft.node.admission import Admission, become_fresh
 from rendezvous_raft.node.calls import DescriptionQuery, RequestDescription
+from rendezvous_raft.node.cut_off import cut_off_error
 from rendezvous_raft.node.ports import Clock, NodeObserver, Replicator
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import RequestId
@@ -32,6 +33,17 @@ class RequestWatcher:
     def __init__(self) -> None:
         self._changed = asyncio.Event()
         self._error: errors.RendezvousError | None = None
+        self._interruption: asyncio.Timeout | None = None
+
+    async def unless_ended(self, work: Awaitable[object]) -> None:
+        """Awaits the work. If `end` comes first, cancels the work and raises the error of `end`."""
+        try:
+            async with asyncio.timeout(None) as self._interruption:
+                await work
+        except TimeoutError as timeout:
+            raise self._error or timeout from None
+        finally:
+            self._interruption = None
 
     def forget_changes(self) -> None:
         """Forgets earlier changes; call it just before describing. Raises the error of `end`."""
@@ -61,6 +73,9 @@ class RequestWatcher:
         """Ends the stream with an error."""
         self._error = error
         self._changed.set()
+        if self._interruption is not None:
+            self._interruption.reschedule(0)
+            self._interruption = None
 
 
 class RequestStreams:
@@ -98,8 +113,14 @@ class RequestStreams:
         # A stream may have no deadline, but a node without a leader has to say so soon.
         fresh_until_s = min(deadline_s, now_s + self._limits.call_timeout_ms_max / 1000)
         with self._watcher(query.request_id) as watcher:
-            await become_fresh(
-                self._replicator, self._admission, query.freshness, fresh_until_s, query.request_id
+            await watcher.unless_ended(
+                become_fresh(
+                    self._replicator,
+                    self._admission,
+                    query.freshness,
+                    fresh_until_s,
+                    query.request_id,
+                )
             )
             while True:
                 await self._admission.turn_for_long_read()
@@ -152,6 +173,11 @@ class RequestStreams:
         """Wakes every stream, after a change that can concern any request."""
         for request_id in self._watchers:
             self.changed(request_id)
+
+    def end_if_cut_off(self) -> None:
+        """Ends every stream if this node is cut off, because it has no changes to send."""
+        if (reason := self._replicator.cut_off) is not None:
+            self.end_all(cut_off_error(reason))
 
     def end_all(self, error: errors.RendezvousError) -> None:
         """Ends every stream with an error."""

@@ -14,7 +14,14 @@ import pytest
 from routing_world import id_in, waits_at
 from support.waiting import until
 
-from rendezvous_raft import AsyncClient, Consistency, Hooks, SubscriptionEventKind, WaitOutcome
+from rendezvous_raft import (
+    AsyncClient,
+    Consistency,
+    Hooks,
+    Status,
+    SubscriptionEventKind,
+    WaitOutcome,
+)
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.errors import NoLeader
 from rendezvous_raft.server.api import convert
@@ -174,6 +181,21 @@ async def test_a_subscriber_gets_each_list_but_is_synced_only_with_a_leader(worl
             await asyncio.wait_for(follow(), 60)
     await follow()
     assert seen == ["b", "synced", "b", "b", "synced"]
+
+
+@pytest.mark.parametrize("way", ["stream", "one gateway"])
+async def test_a_watch_leaves_also_while_it_waits_for_a_revision(world, way):
+    near, second = await member(world), cut(await member(world))
+    second.node.replicator.wait_applied = lambda *_, **__: asyncio.Future()
+    client = await route(world, way, [near, second, await member(world, is_closed=True)])
+    running, behind = client.watch_request("r"), client.watch_request("r", min_revision=10**6)
+    assert (await anext(running)).status is not Status.CLOSED
+    cut(near)
+    for watch in (running, behind):
+        with pytest.raises(NoLeader, match="does not keep up"):
+            await asyncio.wait_for(anext(watch), 60)
+    async with aclosing(client.watch_request("r")) as watch:
+        assert (await anext(watch)).status is Status.CLOSED
 
 
 async def test_thousands_of_waits_that_expire_together_all_time_out(world):
