@@ -35,7 +35,7 @@ from rendezvous_raft.client.arguments import (
     OnMissing,
     OnTimeout,
 )
-from rendezvous_raft.client.checks import check_names, check_policy
+from rendezvous_raft.client.checks import WAIT_MARGIN_S_MAX, check_names, check_policy
 from rendezvous_raft.context import LOST, Session, current_session
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -222,6 +222,13 @@ class Call(Generic[AnswerT, ResultT]):
             raise error
         self.sent_at = now + self.attempt.pause_s
 
+    def join_crowd(self, extra_s: float) -> float:
+        """Gives a unary wait the extra time of its crowd. Returns what its attempt gets."""
+        if extra_s and self.attempt.number == 1:
+            extra_s += clock.monotonic() - self._started_at  # the others were sent meanwhile
+        self.extra_s = max(self.extra_s, extra_s)
+        return extra_s
+
     def _blocked_until(self) -> float | None:
         blocking_s = self.blocking_s
         return None if blocking_s is None else self._started_at + blocking_s
@@ -236,7 +243,8 @@ class Call(Generic[AnswerT, ResultT]):
         if self.wait_s is not None:
             left_s = self.wait_s - elapsed_s
             # The wait timed out without an answer, so ask another node for the final state.
-            set_duration(self.request, "timeout", left_s if left_s > 0 else attempt_s / 2)
+            final_s = min(attempt_s, self.timeout_s, WAIT_MARGIN_S_MAX) / 2  # not the extra time
+            set_duration(self.request, "timeout", left_s if left_s > 0 else final_s)
         if isinstance(self.content, pb.WaitRequestRequest):
             patience_s = max(0.0, self.cut_off_patience_s - elapsed_s)
             # Once its time is over, a wait needs an answer more than a better node.

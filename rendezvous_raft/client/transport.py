@@ -50,6 +50,7 @@ from rendezvous_raft.client._errors import (
 )
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
 from rendezvous_raft.client._pipeline import (
+    EXTRA_S_MAX,
     Item,
     Loop,
     Pipeline,
@@ -154,6 +155,7 @@ class Transport:
 
     _files: WatchedFiles | None = None
     _closed_by_main_at = -math.inf
+    _crowd_answered_at = -math.inf
     metadata: Metadata = ()
     """What a relay adds to each gRPC call. Set it before the first one."""
     router: Routes | None = None
@@ -174,6 +176,8 @@ class Transport:
             reason = f"must be ClientTlsFiles or grpc.ChannelCredentials, not {kind}"
             raise InvalidArgument.for_field("credentials", reason)
         self._by_process: dict[tuple[int, bool], Connections] = {}
+        self._crowd: set[int] = set()
+        """The ids of the unary waits that tasks are sending, or are about to."""
 
     def _here(self) -> Connections:
         """Returns the connections of this process."""
@@ -226,14 +230,18 @@ class Transport:
                 self._here().connection(endpoint, is_long=is_long) as connection,
             ):
                 if call.wait_s is not None:
-                    extra_s = UNARY_COST * crowd_s(LONG_CALLS_PER_CONNECTION * connection.key[1])
-                    timeout_s, call.extra_s = timeout_s + extra_s, max(call.extra_s, extra_s)
+                    calls = max(LONG_CALLS_PER_CONNECTION * connection.key[1], len(self._crowd))
+                    timeout_s += call.join_crowd(UNARY_COST * crowd_s(calls))
                 yield connection.stub(method), RealTimeout(timeout_s)
+            if call.extra_s:
+                self._crowd_answered_at = clock.monotonic()
         except grpc.RpcError as error:
             failed = cast("FailedCall", error)  # the error is the call, but its type hides that
             if call.wait_s is not None:  # a crowd may have come after this wait, so allow a retry
                 calls = sum(one.uses for one in tuple(self._here().open))
                 call.extra_s = max(call.extra_s, UNARY_COST * crowd_s(calls))
+                if call.extra_s and clock.monotonic() - self._crowd_answered_at < call.extra_s:
+                    call.extra_s = max(call.extra_s, EXTRA_S_MAX)  # the node is only busy
             raise error_from_call(failed, method.kind, endpoint, timeout_s) from error
 
     def start(
@@ -398,17 +406,26 @@ class AsyncTransport(Transport):
             RendezvousError: The node refused the call, or did not answer.
         """
         loop, is_alone = asyncio.get_running_loop(), False
-        while True:
-            ended: asyncio.Future[None] = loop.create_future()
-            sent = self.start(call, attempt, MethodType(_finish, ended), loop, is_alone=is_alone)
-            try:
-                await ended
-            except BaseException:
-                sent.cancel()
-                raise
-            if (answer := sent.answer()) is not None:
-                return answer
-            is_alone = True
+        try:
+            if call.wait_s is not None and not self._pipeline_for(call.method, attempt.endpoint):
+                # gRPC cannot extend a deadline, so first count the waits that begin in this turn.
+                self._crowd.add(id(call))
+                await asyncio.sleep(0)
+            while True:
+                ended: asyncio.Future[None] = loop.create_future()
+                wake = MethodType(_finish, ended)
+                sent = self.start(call, attempt, wake, loop, is_alone=is_alone)
+                try:
+                    await ended
+                except BaseException:
+                    sent.cancel()
+                    raise
+                if (answer := sent.answer()) is not None:
+                    return answer
+                is_alone = True
+        finally:
+            if self._crowd:
+                self._crowd.discard(id(call))
 
     async def stream(
         self, endpoint: str, method: Method[AnswerT, ResultT], request: Message

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 METADATA_BYTES_MAX = 16 * 1024
 """Size of the metadata of one call."""
+PENDING_CALLS_MAX = 10_000
+"""Calls that wait for the event loop. By default, gRPC begins to cancel them at 1,000."""
 HANDSHAKE_TIMEOUT_MS = 5_000
 """For TLS and the first frame of HTTP/2. A silent caller occupies a connection for this long."""
 
@@ -88,6 +90,8 @@ def server_options(
         ("grpc.max_send_message_length", GRPC_MESSAGE_BYTES_MAX),
         ("grpc.max_metadata_size", METADATA_BYTES_MAX),
         ("grpc.max_concurrent_streams", config.grpc_streams_per_connection_max),
+        ("grpc.server.max_pending_requests", PENDING_CALLS_MAX),
+        ("grpc.server.max_pending_requests_hard_limit", PENDING_CALLS_MAX),
         ("grpc.so_reuseport", 0),  # a second node on this port must fail, not share it
         ("grpc.keepalive_time_ms", 30_000),
         ("grpc.keepalive_timeout_ms", 10_000),

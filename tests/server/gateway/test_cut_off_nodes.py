@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from contextlib import aclosing
 
 import pytest
@@ -23,6 +24,7 @@ from rendezvous_raft import (
     WaitOutcome,
 )
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client import transport
 from rendezvous_raft.errors import NoLeader
 from rendezvous_raft.server.api import convert
 
@@ -205,3 +207,14 @@ async def test_thousands_of_waits_that_expire_together_all_time_out(world):
     await asyncio.gather(*(client.register_branch("posts", request_id=one) for one in names))
     results = await asyncio.gather(*(wait(client, one, timeout=0.2) for one in names))
     assert all(result.timed_out and result.open_branches for result in results)
+
+
+async def test_the_first_of_many_unary_waits_get_extra_time_too(world, monkeypatch):
+    """The pause stands in for the time that a node needs for thousands of calls."""
+    monkeypatch.setattr(transport, "UNARY_COST", 300)  # the machine may be busy
+    server, attempts = await member(world), Attempts()
+    client = client_of(world, server, pipeline=False, hooks=attempts)
+    waits = [wait(client, timeout=0.1) for _ in range(300)]
+    asyncio.get_running_loop().call_later(0.001, time.sleep, 1.5)
+    assert all(result.timed_out for result in await asyncio.gather(*waits))
+    assert len(attempts.endpoints) == len(waits), "retries would add to the load"
