@@ -58,6 +58,9 @@ class Transport:
     def send_scouts(self, call):
         """It has only one node."""
 
+    def yield_to_exit(self):
+        """Its process never exits."""
+
     async def send(self, call, attempt):
         world = self.world
         timeout_s = call.prepare(attempt, time.monotonic())
