@@ -78,7 +78,6 @@ class Route:
     """What a process knows about the way from one replica to one other server."""
 
     proof: Proof = field(default_factory=Proof)
-    unfit_until_s: float = 0.0
     cause: str = ""
     """Why the last read has not moved."""
     given_up_until_s: WeakKeyDictionary[Session, float] = field(default_factory=WeakKeyDictionary)
@@ -88,7 +87,7 @@ class Route:
         """Returns whether the current request may try it."""
         session = current_session()
         given_up_until_s = self.given_up_until_s.get(session, 0.0) if session else 0.0
-        return now_s >= max(self.unfit_until_s, given_up_until_s)
+        return now_s >= given_up_until_s
 
 
 def may_move(owner: SqlInstrumentor, connection: object = None) -> bool:
@@ -223,7 +222,12 @@ class Move:
             return False
         now_s, server = clock.monotonic(), self._tracked.address.server
         self._deadline_s = now_s + max(left_s, ATTEMPT_S_MIN)
-        open_routes = {address: route for address, route in routes.items() if route.is_open(now_s)}
+        open_routes = {
+            address: route
+            for address, route in routes.items()
+            if route.is_open(now_s)
+            and now_s >= self._owner.unfit_until_s.get((self._tracked.address, address), 0.0)
+        }
         if open_routes:
             if (replica := await self._examine(rule)) is None:
                 self._is_hopeless = True
@@ -246,6 +250,7 @@ class Move:
         own, known = self._tracked.address, self._owner.routes
         if len(known) > ROUTES_MAX:
             known.clear()
+            self._owner.unfit_until_s.clear()
         addresses = [
             # In MySQL, the database is a setting. In PostgreSQL, it can be the alias of a pooler.
             Address(host, port, own.database if self._link.dialect.is_mysql else database, "")
@@ -302,7 +307,7 @@ class Move:
             self._give_up(twin, route, error)
             if was_lost:  # while it was idle, which says nothing about the server
                 return await self._try(replica, address, route)
-            route.unfit_until_s = clock.monotonic() + UNFIT_S
+            self._owner.unfit_until_s[self._tracked.address, address] = clock.monotonic() + UNFIT_S
             return False
         except BaseException:
             twins.discard(twin)
