@@ -41,13 +41,11 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
-from rendezvous_raft.tracking.budgets import RENEWAL_S
+from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN, RENEWAL_S
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Witness
 from rendezvous_raft.tracking.writes import look_back
 
-ATTEMPT_S_MIN = 1.0
-"""The time for a move when the request has less left. A request runs out of it only once."""
 DATABASES_MAX = 1_000
 """Databases whose notes a process remembers."""
 _INTERNAL = frozenset({"", "$external", "admin", "config", "local"})
@@ -230,7 +228,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             rules = [replace(rule, trust_connection=False) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
-        async def move(_rule: Rule, _late: Mapping[str, str], left_s: float) -> bool:
+        async def move(_rule: Rule, left_s: float) -> bool:
             # The members of a replica set name their primary, and all get the same user.
             has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:

@@ -24,6 +24,7 @@ from rendezvous_raft.client.results import RequestDescription
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
+from rendezvous_raft.system import clock
 
 ATTEMPTS_MAX = 10
 """Attempts of one write while other writers change the same item."""
@@ -96,7 +97,7 @@ def new_entry(branch_id: str) -> ListedBranch:
     """Returns the entry for a branch of the current request, written now."""
     session = current_session()
     assert session is not None  # noqa: S101 - the tracker has checked it
-    return ListedBranch(branch_id, session.request_id, int(time.time()))
+    return ListedBranch(branch_id, session.request_id, int(clock.time()))
 
 
 def add(branches: Iterable[ListedBranch], entry: ListedBranch) -> list[ListedBranch]:
@@ -174,15 +175,15 @@ class Pruner:
 
     def _ask_briefly(self, branches: list[ListedBranch]) -> dict[ListedBranch, bool | None]:
         is_open: dict[ListedBranch, bool | None] = {}
-        deadline = time.monotonic() + PRUNING_S
+        deadline = clock.monotonic() + PRUNING_S
         for entry in branches:
-            if not self._paused_until <= time.monotonic() < deadline:
+            if not self._paused_until <= clock.monotonic() < deadline:
                 break
             try:
                 is_open[entry] = _ask(self._client, entry, PRUNING_S)
             except RendezvousError as error:
                 _log.warning("Lists of branches grow until the cluster answers: %s", error)
-                self._paused_until = time.monotonic() + PRUNING_PAUSE_S
+                self._paused_until = clock.monotonic() + PRUNING_PAUSE_S
             if list(is_open.values()).count(True) > 1:
                 break  # the writes of an item arrive in order, so the later ones are open too
         return is_open

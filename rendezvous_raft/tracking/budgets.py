@@ -9,6 +9,8 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.tracking.needs import Asked
 from rendezvous_raft.tracking.sources import Witness
 
+ATTEMPT_S_MIN = 1.0
+"""The time for a move when the request has less left. A request runs out of it only once."""
 RENEWAL_S = 60.0
 """After this time, a request that lasts, such as a websocket, gets a new budget."""
 

@@ -165,16 +165,11 @@ class Reader:
             witness.settled[rule.service] = changes
         return is_shown
 
-    async def has_markers(self, rule: Rule, source: Source, markers: Mapping[str, str]) -> bool:
-        """Returns whether a primary has one of these markers, and so the data of the replica.
-
-        It may lack others, which are not committed yet, or which a failover has lost.
-        """
-        session = current_session()
-        assert session is not None  # noqa: S101 - only a read that waits can move
-        looks = _Looks(session, rule, source)
-        absent = await looks.absent(markers)
-        return any(one not in absent and one not in looks.witness.foreign for one in markers)
+    async def look_ahead(
+        self, session: Session, rule: Rule, source: Source, markers: Mapping[str, str]
+    ) -> None:
+        """Looks once, so that the witness of the source knows these markers for later reads."""
+        await _Looks(session, rule, source).absent(markers)
 
     async def _observe(self, session: Session, rule: Rule, source: Source | None) -> None:
         """Looks once for the markers that the context names. No node can delay the read."""
@@ -253,13 +248,6 @@ class _Looks:
             rest = [one for one in rest if one not in witness.foreign]
         return self._not_committed_here(rest) if witness.is_direct else rest
 
-    def late(self, missing: Iterable[str], wanted: Mapping[str, str | None]) -> dict[str, str]:
-        """Returns the origin of each missing marker that is known to belong to this server's data.
-
-        Any other may belong to another shard, whose primary must not get the read.
-        """
-        return {one: wanted[one] or "" for one in missing if wanted[one] in self.witness.late}
-
     async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, Absence]:
         """Returns the branches that the connection lacks, each with the reason."""
         missing = self.unknown(wanted)
@@ -324,7 +312,6 @@ class _Looks:
         if len(absent) < len(origins):
             here = await resolved(source.origin()) if source.origin else ""
             absent = {one: _compare(text, here) for one, text in origins.items()} | absent
-        self.witness.late.update(origins[one] for one in absent if absent[one] is Absence.LATE)
         expired = _id_time(MARKER_TTL_S_MIN)
         for branch_id, absence in list(absent.items()):
             if absence is Absence.DELETED or ledger.lacks_marker(branch_id, self._server):
@@ -455,10 +442,9 @@ class _Read:
         by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
         wanted = {branch: origin for one in by_request.values() for branch, origin in one.items()}
         until_s = looks.witness.late_until_s
-        if until_s and clock.monotonic() < until_s and self._rule.when_late == "primary":
-            late = looks.late(looks.unknown(wanted), wanted)
-            if late and await self._move(source, late, max(map(self._left_s, pending))):
-                raise _Moved
+        was_late = until_s and clock.monotonic() < until_s and self._rule.when_late == "primary"
+        if was_late and looks.unknown(wanted) and await self._move(source, pending):
+            raise _Moved
         absent = await looks.absent(wanted) or await looks.hold(wanted)
         if not (absent or any(one.needs_wait for one in pending)):
             return {}
@@ -476,8 +462,7 @@ class _Read:
             gap = await self._gap(source, looks, needs, lacking)
             has_monitors = needs.has_node and Absence.LATE not in lacking.values()
             known = self._evidence(needs, gap, has_monitors=has_monitors)
-            origins = {one: wanted[one] for one in lacking}
-            if await self._act(source, looks, needs, known, origins) is not Action.WAIT:
+            if await self._act(source, looks, needs, known, lacking) is not Action.WAIT:
                 self._give_up(source, looks, needs, gap, blocked.pop(needs))
         return blocked
 
@@ -523,34 +508,28 @@ class _Read:
         looks: _Looks,
         needs: Needs,
         known: Evidence,
-        origins: Mapping[str, str | None] | None = None,
+        lacking: Iterable[str] = (),
     ) -> Action:
         """Returns the decision for a read that stays on its server, or raises `_Moved`."""
-        origins = origins or {}
-        policy, timing = self._policy(), self._timing(needs, origins)
+        policy, timing = self._policy(), self._timing(needs, lacking)
         staying = decide(known, policy, timing)
         self._is_last_chance = staying is not decide(
             known, policy, replace(timing, has_paused=True)
         )
-        if decide(replace(known, can_move=self._can_move(source)), policy, timing) is Action.MOVE:
-            late = looks.late(origins, origins)
-            if await self._move(source, late, timing.left_s):
-                looks.witness.late_until_s = clock.monotonic() + LATE_S
-                raise _Moved
-            # A primary that lacks the markers is still the best place for a counted read.
-            is_last_resort = late and staying is Action.PROCEED
-            if is_last_resort and await self._move(source, {}, self._left_s(needs)):
-                raise _Moved
+        action = decide(replace(known, can_move=self._can_move(source)), policy, timing)
+        if action is Action.MOVE and await self._move(source, [needs]):
+            looks.witness.late_until_s = clock.monotonic() + LATE_S
+            raise _Moved
         return staying
 
     def _can_move(self, source: Source) -> bool:
         return source.move is not None and not source.snapshot and self._rule.trust_connection
 
-    async def _move(self, source: Source, late: Mapping[str, str], left_s: float) -> bool:
+    async def _move(self, source: Source, blockers: Iterable[Needs]) -> bool:
         if source.move is None or not self._can_move(source):
             return False
         self._has_tried_move = True
-        return await source.move(self._rule, late, left_s)
+        return await source.move(self._rule, max(map(self._left_s, blockers)))
 
     async def _pause(self, blocked: Mapping[Needs, Mapping[str, Absence]]) -> None:
         """Lets time pass: in a wait at the node if the monitors can end it, or else asleep."""

@@ -100,8 +100,6 @@ class Witness:
         """The markers that the server has. Visible data stays visible (V4)."""
         self.foreign: set[str] = set()
         """The markers that it will never have, or that only its horizon covers."""
-        self.late: set[str] = set()
-        """The origins of the writes that it has lacked, although it holds their data."""
         self.detached: frozenset[str] = frozenset()
         """The markers that its last look has missed, of a server that it seems not to follow."""
         self.late_until_s = 0.0
@@ -127,7 +125,7 @@ class Witness:
             self._request, self.late_until_s = session.identity, 0.0
             if not self._lasts or len(self.found) > LOOK_MAX or self.foreign:
                 self.found = set()
-            self.foreign, self.late, self.settled = set(), set(), {}
+            self.foreign, self.settled = set(), {}
 
 
 class Snapshot:
@@ -166,11 +164,10 @@ class Source:
     """Gets a rule and the origin of each missing marker. It may leave markers to `origin`."""
     hold: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Behind a pooler: keeps a server with these markers for the read. False: it lacks one."""
-    move: Callable[[Any, Mapping[str, str], float], Awaitable[bool]] | None = None
+    move: Callable[[Any, float], Awaitable[bool]] | None = None
     """Chooses the primary for the read, if it can prove that this server replicates that primary.
 
-    It gets a rule, the origin of each late marker, and the seconds that the request has left. As a
-    last resort, it may get no marker and no time. A repeated False is cheap. After True, the read
-    passes `Reader.wait` on the primary, with a source that cannot move."""
+    It gets a rule and the seconds that the request has left, which may be none. A repeated False is
+    cheap. After True, the read passes `Reader.wait` on the primary, where it cannot move again."""
     has_lost: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Gets a rule and missing markers. Returns True if replication is unlikely to bring them."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from importlib import import_module
 
 import pytest
 
@@ -19,7 +20,7 @@ from rendezvous_raft.tracking.writes import ServerClock
     ("library", "function"), [("freezegun", "freeze_time"), ("time_machine", "travel")]
 )
 def test_times_ids_and_pauses_are_real(library, function, date):
-    freeze = getattr(pytest.importorskip(library), function)
+    freeze = getattr(import_module(library), function)
     began_s, began_ms = time.monotonic(), time.time_ns() // 1_000_000
     with freeze(date, tick=False):
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:

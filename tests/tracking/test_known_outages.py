@@ -142,7 +142,7 @@ def test_the_time_of_a_move_is_charged_to_the_request(monkeypatch):
         "rendezvous_raft.tracking.reads.clock", SimpleNamespace(monotonic=lambda: now.s)
     )
 
-    async def move(rule, late, left_s):  # a stand-in for a silent primary
+    async def move(rule, left_s):  # a stand-in for a silent primary
         budgets.append(left_s)
         now.s += 3
         return False

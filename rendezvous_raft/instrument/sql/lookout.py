@@ -77,7 +77,7 @@ class Lookout:
         for rule in rules:
             prefix = branch_prefix(rule.service)
             if markers := {name: known[name] for name in known if name.startswith(prefix)}:
-                await self._owner.reader.has_markers(rule, self.source(None), markers)
+                await self._owner.reader.look_ahead(session, rule, self.source(None), markers)
 
     def source(self, snapshot: Snapshot | None, **functions: Any) -> Source:
         """Returns the connection as `tracking` needs it. `functions` are further fields."""

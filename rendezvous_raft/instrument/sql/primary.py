@@ -39,7 +39,7 @@ from rendezvous_raft.instrument.sql.twins import Twin, twins
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
-from rendezvous_raft.tracking.budgets import RENEWAL_S
+from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN, RENEWAL_S
 from rendezvous_raft.tracking.flavors import resolved
 
 if TYPE_CHECKING:
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 
 UNFIT_S = 5.0
 """How long a process does not try a server again that has not qualified, or has not answered."""
-ATTEMPT_S_MIN = 1.0
-"""The time for a move when the request has less left. A request runs out of it only once."""
 ROUTES_MAX = 1_000
 NO_PROOF = (
     "nothing shows that the replica still receives its log. A replication slot lets reads move"
@@ -216,7 +214,7 @@ class Move:
             raise aside.fatal  # the query would only report a closed connection
         return rules
 
-    async def _choose(self, rule: Rule, _: object, left_s: float) -> bool:
+    async def _choose(self, rule: Rule, left_s: float) -> bool:
         """See `Source.move`."""
         if self._is_hopeless or self._is_bound() or not (routes := self._routes(rule)):
             return False

@@ -97,7 +97,7 @@ def test_a_page_does_not_wait_for_the_outer_transaction_of_a_test(rig, costs):
     assert (costs.pauses, costs.counted) == (0, {"cookie": 1})
 
 
-@using([*BOTH, "asyncpg"])
+@using([*BOTH, "asyncpg", "postgresql+psycopg"])
 def test_a_missing_table_costs_one_warning(rig, costs):
     rig.instrument(standalone=True, is_in_driver=True, **generated())
     rig.sql("ALTER TABLE rendezvous_branches RENAME TO set_aside")
@@ -123,7 +123,7 @@ def lose_write(rig):
     return sent
 
 
-@using(["psycopg"])
+@using(["psycopg", "postgresql+psycopg", "mysql+pymysql"])
 def test_nobody_waits_for_a_write_that_the_primary_has_lost(rig, costs):
     rig.instrument(standalone=True, is_in_driver=True, **generated())
     cookie, message = lose_write(rig)

@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 STANDALONE, CLUSTER = ("standalone",) * 3, ("cluster",) * 3
 MIXED = ("cluster", "standalone", "cluster")
-STALE, BLOCKED, MISLED = "a stale read", "visible data is not read", "another shard is read"
+STALE, BLOCKED = "a stale read", "visible data is not read"
 SHORT_S, LONG_S = 0.03, 60
 """The timeouts of reads. Monitors look for old branches only every 30 s."""
 JUDGED = Counter()
@@ -243,8 +243,6 @@ class Markers(RuleBasedStateMachine):
             arrival.cancel()
         lacking = [one for one in needed if one not in server.data and one.state != "rolled back"]
         JUDGED.update([result.partition("(")[0]] + ["guarded"] * bool(needed))
-        if server.shard is not shard:
-            self.fault(MISLED, result)
         if result == "read" and not all(one.is_in_gap for one in lacking):
             self.fault(STALE, lacking)
         if expected and result not in expected:
@@ -332,8 +330,8 @@ FAULTS = {
         STALE, origins.Origin, "_compare", "if kind != self.kind", "if True"),
     "the ids from a released SDK are ignored": (
         STALE, needs.Needs, "wanted", "elif self._has_unnamed", "elif False"),
-    "a read moves to any primary": (
-        MISLED, reads.Reader, "has_markers", "assert session is not None", "return True"),
+    "a read that gives up is not counted": (
+        STALE, reads._Read, "_give_up", "self.problems.append(", "list("),
     "a response is ignored": (
         STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
 }  # fmt: skip
