@@ -12,6 +12,7 @@ from support.generated_rules import Costs, generated
 from support.waiting import until_sync
 
 from rendezvous_raft import Client, DeadlineExceeded, RendezvousContext, errors, use_context
+from rendezvous_raft.client import background
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.tasks import jobs
@@ -37,11 +38,12 @@ def read(reader, text, rule=STRICT):
 
 
 @pytest.fixture
-def unreachable():
+def unreachable(monkeypatch):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with Client(f"127.0.0.1:{closed.getsockname()[1]}") as client:
             yield client
+            monkeypatch.setattr(background, "finish", lambda *_: None)  # `close` would wait
 
 
 @pytest.mark.slow
