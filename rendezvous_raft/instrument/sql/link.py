@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple
+from urllib.parse import parse_qsl
 
 from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.dialects import SAVEPOINT, Dialect
@@ -45,7 +46,10 @@ class Address(NamedTuple):
     port: int
     database: str
     role: str
-    """What else the answers depend on: the user, the options, and whether it is a standby."""
+    """What else the answers depend on: the user, the options, and whether it is a standby.
+
+    The address of a twin has the options for encryption here, as the query of a URL.
+    """
 
     @property
     def server(self) -> str:
@@ -171,7 +175,7 @@ def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[s
         return dict(parameters)
     place = {"host": address.host, "port": address.port, "dbname": address.database}
     choice = {"hostaddr": "", "target_session_attrs": "any", "connect_timeout": CONNECT_S_MAX}
-    return {**parameters, **place, **choice}
+    return {**parameters, **place, **choice, **dict(parse_qsl(address.role))}
 
 
 def as_text(value: object, encoding: str = "utf-8") -> str:

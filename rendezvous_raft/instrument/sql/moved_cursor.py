@@ -13,7 +13,7 @@ from typing import Any
 
 from rendezvous_raft.instrument.sql.link import Link, Status
 from rendezvous_raft.instrument.sql.settings import Different
-from rendezvous_raft.shims.sql_drivers import unwrapped
+from rendezvous_raft.shims.sql_drivers import error_code, unwrapped
 
 STREAMED_ROWS_MAX = 10_000
 """The application streams a result to save memory. A longer one waits for the replica."""
@@ -28,6 +28,8 @@ _RESULTS = (
 )
 _STATEMENTS = ("executemany", "callproc", "copy", "stream")
 """The beginnings of the names of methods that replace a cursor's result."""
+_PARAMETER_ERRORS = {"DataError", "LookupError", "ProgrammingError", "TypeError", "ValueError"}
+"""The classes with which drivers refuse parameters. Each driver has its own of the DB-API."""
 
 
 @dataclass(slots=True)
@@ -40,6 +42,9 @@ class Result:
     returned: Any
     """The result of `execute`. `Ellipsis` stands for the cursor."""
     position: int = 0
+    refusal: Exception | None = None
+    """Why the driver has not sent the query. It would not send it to the replica either."""
+    is_closed: bool = False
 
 
 def fetch(twin: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> Result:
@@ -51,7 +56,13 @@ def fetch(twin: Link, cursor: Any, like: Any, execute: Callable[[Any], Any]) -> 
         if (value := getattr(like, name, None)) is not None and not hasattr(value, "__self__"):
             setattr(cursor, name, value)
     with closing(cursor):
-        returned = execute(cursor)
+        try:
+            returned = execute(cursor)
+        except Exception as error:
+            classes = {one.__name__ for one in type(error).__mro__}
+            if error_code(error) is None and classes & _PARAMETER_ERRORS:
+                return Result((), {}, None, refusal=error)
+            raise
         if getattr(cursor, "name", None) or twin.status() is Status.BUSY:
             rows = cursor.fetchmany(STREAMED_ROWS_MAX + 1)
             if len(rows) > STREAMED_ROWS_MAX:
@@ -85,7 +96,7 @@ class MovedCursor:
             if name in result.attributes:
                 return result.attributes[name]
             if name in {"fetchone", "fetchmany", "fetchall", "scroll", "nextset", "rownumber"}:
-                return getattr(_Fetches(result, self.own), name)
+                return getattr(self.own if result.is_closed else _Fetches(result, self.own), name)
         return getattr(self.own, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -111,7 +122,7 @@ class MovedCursor:
     def close(self) -> None:
         """Frees the rows."""
         if self._result is not None:
-            self._result.rows = self._result.rows[:0]
+            self._result.rows, self._result.is_closed = (), True
         self.own.close()
 
 

@@ -15,6 +15,7 @@ application sees an error of the primary only if the query itself is its cause.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -22,6 +23,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import cycle
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.context import Session, current_session
@@ -60,10 +62,21 @@ _is_bound_name = re.compile(
     r"|processlist|performance_schema|set_config"
 ).fullmatch
 """Functions and views that are about one connection or one server."""
-_QUERY_ERRORS = re.compile(r"(?!08|0A|25P|26|28|40|5[358]|57P|XX)").match
-"""The errors of PostgreSQL, without those of the connection, the server and other sessions."""
-_MYSQL_SERVER_ERRORS = {0, 1021, 1037, 1038, 1041, 1053, 1114, 1146, 1205, 1213, 1226, 1317, 1927}
+_QUERY_ERRORS = re.compile(r"(?!08|0A|25P|26|28|40|5[3578]|XX)").match
+"""The errors of PostgreSQL, without those of the connection, the server and other sessions.
+
+A statement's timeout is one of those, because a lock or the load of the primary can cause it.
+"""
+_MYSQL_SERVER_ERRORS = {
+    *(0, 1021, 1037, 1038, 1041, 1053, 1114, 1146, 1205, 1213, 1226, 1317, 1927),
+    *(1028, 1969, 3024),  # a statement's timeout
+}
 """Errors that the replica may not have. It can have tables of its own."""
+_ENCRYPTION = (
+    *("sslmode", "sslrootcert", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
+    *("channel_binding", "gssencmode"),
+)
+"""The options of libpq that belong to a server. A client's certificate belongs to its user."""
 
 _log = logging.getLogger(__name__)
 
@@ -76,6 +89,8 @@ class Route:
     """What a process knows about the way from one replica to one other server."""
 
     proof: Proof = field(default_factory=Proof)
+    chosen_s: float = -math.inf
+    """When a read has last moved there."""
     cause: str = ""
     """Why the last read has not moved."""
     given_up_until_s: WeakKeyDictionary[Session, float] = field(default_factory=WeakKeyDictionary)
@@ -106,9 +121,10 @@ def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Addr
 
     database = ",".join(first("dbname", "database", "db", "PGDATABASE"))
     hosts = first("unix_socket", "host", "hostaddr", "PGHOST")
+    encryption = urlencode({name: options[name] for name in _ENCRYPTION if options.get(name)})
     for host, port in zip(hosts, cycle(first("port", "PGPORT"))):
         yield Address(
-            host, int(port) if port.isdigit() else 3306 if is_mysql else 5432, database, ""
+            host, int(port) if port.isdigit() else 3306 if is_mysql else 5432, database, encryption
         )
 
 
@@ -175,7 +191,9 @@ class Move:
             ):
                 await self._release(twin, route)
                 raise
-            self._give_up(twin, route, error)
+            # The message of a query's error can quote the application's data.
+            is_safe = not is_sent or isinstance(error, Different | TimeoutError)
+            self._give_up(twin, route, error if is_safe else Different(_summary(error)))
             self._owner.reader.charge(began_s)
             _warn_once(self._tracked.address.server, route.cause)
             return None
@@ -183,6 +201,8 @@ class Move:
             twins.discard(twin)
             raise
         await self._release(twin, route)
+        if result.refusal is not None:
+            raise result.refusal
         return result
 
     async def _read(self, twin: Link, send: Send) -> Result:
@@ -235,6 +255,8 @@ class Move:
                     replica, address, route
                 ):
                     return True
+                if route.is_open(now_s) and now_s < route.chosen_s + UNFIT_S:
+                    break  # this is the primary, and its twins are only busy
         if left_s <= 0 or not open_routes:
             _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
         return False
@@ -245,23 +267,28 @@ class Move:
         return self._statement.keeps_state or any(map(_is_bound_name, words))
 
     def _routes(self, rule: Rule) -> dict[Address, Route]:
+        """Returns the servers that may be the primary, the most likely one first."""
         own, known = self._tracked.address, self._owner.routes
         if len(known) > ROUTES_MAX:
             known.clear()
             self._owner.unfit_until_s.clear()
-        addresses = [
+        written = [one._replace(role="") for one, _ in list(self._owner.writers.values())]
+        places = {one[:2] for one in written}
+        addresses: dict[str, Address] = {}
+        for given in (*self._addresses(), *written):
             # In MySQL, the database is a setting. In PostgreSQL, it can be the alias of a pooler.
-            Address(host, port, own.database if self._link.dialect.is_mysql else database, "")
-            for host, port, database, _ in (
-                *self._addresses(),
-                *(address for address, _ in self._owner.writers.values()),
-            )
-        ]
-        return {
+            one = given._replace(database=own.database) if self._link.dialect.is_mysql else given
+            addresses.setdefault(one.server, one)
+        routes = {
             one: known.get((own, one)) or known.setdefault((own, one), Route())
-            for one in sorted(addresses, key=lambda one: one.database != own.database)
-            if one.server != own.server and rule.serves(one.server)
+            for server, one in addresses.items()
+            if server != own.server and rule.serves(server)
         }
+
+        def rank(one: Address) -> tuple[float, bool, bool]:
+            return -routes[one].chosen_s, one.database != own.database, one[:2] not in places
+
+        return {one: routes[one] for one in sorted(routes, key=rank)}
 
     async def _examine(self, rule: Rule) -> PostgresReplica | MysqlReplica | None:
         """Asks the application's connection what a move needs. None: the read cannot move."""
@@ -290,6 +317,7 @@ class Move:
         if (twin := twins.take(address, kind, is_async=link.is_async)) is None:
             route.cause = f"{address.server}: all our connections to it are busy"
             return False
+        began_s = clock.monotonic()
         try:
             with suppress():
                 if twin.is_new:
@@ -305,13 +333,16 @@ class Move:
             self._give_up(twin, route, error)
             if was_lost:  # while it was idle, which says nothing about the server
                 return await self._try(replica, address, route)
-            self._owner.unfit_until_s[self._tracked.address, address] = clock.monotonic() + UNFIT_S
+            # A request with little time left says nothing about a server that answers others.
+            if not (_is_timeout(twin, error) and route.chosen_s > began_s):
+                way = self._tracked.address, address
+                self._owner.unfit_until_s[way] = clock.monotonic() + UNFIT_S
             return False
         except BaseException:
             twins.discard(twin)
             raise
         if follows:
-            self._chosen = twin, route
+            self._chosen, route.chosen_s = (twin, route), clock.monotonic()
             self._owner.tracked(twin.link).peer.witness.is_primary = True
         else:
             route.cause = f"{address.server}: {NO_PROOF}"
@@ -334,7 +365,7 @@ class Move:
     def _give_up(self, twin: Twin, route: Route, error: BaseException) -> None:
         twins.discard(twin)
         cause = str(error).partition("\n")[0]
-        if twin.has_expired or isinstance(error, TimeoutError):
+        if _is_timeout(twin, error):
             cause = "it has not answered within the time that the request had left"
             if session := current_session():
                 route.given_up_until_s[session] = clock.monotonic() + RENEWAL_S
@@ -358,6 +389,16 @@ def _is_of_query(error: Exception) -> bool:
     if isinstance(code, int):
         return code not in _MYSQL_SERVER_ERRORS and not 2000 <= code < 3000
     return code is not None and bool(_QUERY_ERRORS(code))
+
+
+def _is_timeout(twin: Twin, error: BaseException) -> bool:
+    return twin.has_expired or isinstance(error, TimeoutError)
+
+
+def _summary(error: Exception) -> str:
+    return (
+        f"the query has failed there with {type(error).__name__} {error_code(error) or ''}".strip()
+    )
 
 
 @lru_cache(maxsize=100)

@@ -10,15 +10,17 @@ So `Twin.within` shuts the socket down, which ends the call of any driver with a
 from __future__ import annotations
 
 import _socket
+import _thread
 import asyncio
 import os
+import sys
 import threading
-from _thread import allocate_lock, start_new_thread  # the real ones, if gevent comes later
 from collections.abc import Generator, Hashable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, contextmanager
 from contextlib import suppress as ignore
 from dataclasses import dataclass, field
+from typing import Any
 
 from rendezvous_raft.instrument.sql.link import Address, Link, Reopen, Status
 from rendezvous_raft.system import clock
@@ -72,7 +74,7 @@ class Twin:
         """Breaks the connection if the block takes longer."""
         # The driver may close its descriptor, whose number then goes to another socket.
         copy = _socket.socket(fileno=_socket.dup(self.link.fileno()))
-        running = allocate_lock()
+        running = _unpatched("allocate_lock")()
         running.acquire()
 
         def watch() -> None:
@@ -82,7 +84,7 @@ class Twin:
                     copy.shutdown(_socket.SHUT_RDWR)
             copy.close()
 
-        start_new_thread(watch, ())
+        _unpatched("start_new_thread")(watch, ())
         try:
             yield
         finally:
@@ -155,15 +157,15 @@ class Twins:
             if self._sweep_is_due or not self._all:
                 return
             self._sweep_is_due = True
-        timer = threading.Timer(IDLE_S, self._sweep)
-        timer.name, timer.daemon = "rendezvous-twins", True
         try:
-            timer.start()
+            # With gevent, a `Thread` would outlive a fork, and end in the child with a traceback.
+            _thread.start_new_thread(self._sweep, ())
         except RuntimeError:  # the process is exiting, or has too many threads
             self._sweep_is_due = False
             self.close_idle()
 
     def _sweep(self) -> None:
+        threading.Event().wait(IDLE_S)
         self.close_idle(IDLE_S)
         self._sweep_is_due = False
         self._plan_sweep()
@@ -172,6 +174,14 @@ class Twins:
 twins = Twins()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=twins.leave_to_parent)
+
+
+def _unpatched(name: str) -> Any:
+    """Returns a function for real threads. No greenlet runs while a driver waits in C."""
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("_thread"):
+        return gevent.get_original("_thread", name)
+    eventlet = sys.modules.get("eventlet.patcher")
+    return getattr(eventlet.original("_thread") if eventlet else _thread, name)
 
 
 def _close_on_its_loop(twin: Twin) -> None:

@@ -8,9 +8,11 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from contextvars import Context
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -31,7 +33,7 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import moved_reads
 from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.instrument.sql import moved_cursor, primary
+from rendezvous_raft.instrument.sql import moved_cursor, primary, twins
 from rendezvous_raft.instrument.sql.adapters import django as django_adapter
 from rendezvous_raft.instrument.sql.adapters import sqlalchemy as sqlalchemy_adapter
 from rendezvous_raft.lab.stores.sql import UNPRIVILEGED, _without_root, find_postgres
@@ -141,9 +143,9 @@ class Application(ExitStack):
         database.force_debug_cursor = True
         self.callback(database.close)
 
-        def run(text, *, streams=False):
+        def run(text, *, streams=False, values=None):
             with database.chunked_cursor() if streams else database.cursor() as cursor:
-                cursor.execute(text)
+                cursor.execute(text, values)
                 rows = cursor.description and [*cursor.fetchmany(1), *cursor]
                 shown = cursor.rowcount, str(cursor.description), cursor.statusmessage
                 assert cursor.connection is database.connection
@@ -168,10 +170,10 @@ class Application(ExitStack):
         def note(connection, cursor, statement, *_):
             events.append((statement, cursor.rowcount, str(cursor.description)))
 
-        def run(text):
+        def run(text, *, values=None):
             if not opened:
                 opened.append(self.enter_context(rig.block(engine.connect())))
-            result = rig.done(opened[0].exec_driver_sql(text))
+            result = rig.done(opened[0].exec_driver_sql(text, values))
             count, rows = result.rowcount, result.returns_rows and list(map(tuple, result))
             if rig.servers.is_mysql:
                 events.append(opened[0].exec_driver_sql("SHOW WARNINGS").all())
@@ -184,7 +186,7 @@ class Application(ExitStack):
 def _observe(run, text, **options):
     try:
         return run(text, **options)
-    except (django.db.Error, sqlalchemy.exc.DBAPIError) as error:
+    except (django.db.Error, sqlalchemy.exc.DBAPIError, LookupError, ValueError) as error:
         return "error", type(error), error_code(error)
 
 
@@ -292,6 +294,151 @@ def test_a_lock_of_the_application_on_the_primary_is_no_deadlock(rig, applicatio
         writer(BUMP), writer("BEGIN"), writer("LOCK TABLE items")
         assert reader(READ)[0] == ROWS
         until_sync(lambda: not rig.sql("SELECT 1 FROM pg_locks WHERE NOT granted"))
+
+
+@using([DJANGO, "postgresql+asyncpg", "mysql+pymysql"])
+def test_a_statement_timeout_that_only_the_primary_reaches_fails_no_read(rig, application):
+    writer, reader = map(application().add, rig.servers.urls.values())
+    limit, lock = "statement_timeout = 2000", "LOCK TABLE items"
+    if rig.servers.is_mysql:
+        is_mariadb = "MariaDB" in rig.sql("SELECT version()")[0][0]
+        limit = "max_statement_time = 2" if is_mariadb else "max_execution_time = 2000"
+        lock += " WRITE"
+    assert reader(f"SET {limit}")[0] != "error"
+    with request() as counts:
+        writer(BUMP)
+        with use_session(new_request()):
+            writer("BEGIN"), writer(lock)
+        assert reader(READ)[0] == ROWS
+    assert counts == {"moved": 1, "guessed": 1}
+
+
+@using([DJANGO, "postgresql+psycopg2", "postgresql+psycopg_async", "mysql+pymysql"])
+def test_bad_parameters_fail_without_a_wait_or_a_warning(rig, application, caplog):
+    writer, reader = map(application().add, rig.servers.urls.values())
+
+    def read():
+        text = "SELECT %s, %s FROM items"
+        return [reader(text, values=one) for one in [(1,), (1, "\ud800")]]
+
+    plain = read()
+    assert [one[0] for one in plain] == ["error"] * 2
+    with request() as counts:
+        writer(BUMP)
+        assert read() == plain
+    assert counts == {"moved": 2}
+    assert "cannot move" not in caplog.text
+
+
+@using([DJANGO])
+def test_the_warning_about_a_failed_query_quotes_no_data(rig, application, caplog):
+    writer, reader = map(application().add, rig.servers.urls.values())
+    with request():
+        writer(BUMP)
+        assert reader("SELECT '54321-01-01'::date FROM items")[0] == "error"
+    assert "has failed there with DataError" in caplog.text
+    assert "54321-" not in caplog.text
+
+
+@using([DJANGO])
+def test_a_closed_cursor_refuses_to_fetch_a_moved_result(rig, application):
+    writer, _ = map(application().add, rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP)
+        with django_adapter.connections["2"].cursor() as cursor:
+            cursor.execute(READ)
+    assert counts == {"moved": 1}
+    with pytest.raises(django.db.Error):
+        cursor.fetchall()
+
+
+@using(["postgresql+psycopg", "postgresql+psycopg2"])
+def test_no_read_goes_unencrypted_to_a_primary_whose_settings_forbid_it(rig, application, caplog):
+    app, (writes, reads) = application(), rig.servers.urls.values()
+    engines = [app.add(one) for one in (f"{writes}?sslmode=require", f"{reads}?sslmode=disable")]
+    with request() as counts:
+        with psycopg.connect(writes) as writer:
+            writer.execute(BUMP)
+        assert engines[1](READ)[0] == ROWS
+    assert counts == {"guessed": 1}
+    assert "SSL was required" in caplog.text
+
+
+@using([DJANGO])
+def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, application, monkeypatch):
+    other, app = rig.enter_context(Proxy(rig.servers.urls["us"])), application()
+    _, writer, reader = map(app.add, [other.url, *rig.servers.urls.values()])
+    monkeypatch.setattr(primary, "UNFIT_S", 240.0)
+    with request() as counts:
+        writer(BUMP), reader(READ)
+        take, port = twins.twins.take, urlsplit(other.url).port
+        monkeypatch.setattr(  # a stand-in for other requests that use all twins of the primary
+            twins.twins,
+            "take",
+            lambda one, *more, **options: take(one, *more, **options) if one.port == port else None,
+        )
+        reader(READ)
+    assert counts == {"moved": 1, "guessed": 1}
+    assert other.connections == 0
+
+
+@using([DJANGO])
+def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, application, monkeypatch):
+    writes, reads = rig.servers.urls.values()
+    writer, slow, quick = map(application().add, [writes, reads, reads])
+    monkeypatch.setattr(primary, "UNFIT_S", 240.0)
+    real = twins.Twin.open
+
+    def write_and_read(reader):
+        with request() as counts:
+            writer(BUMP), reader(READ)
+        return counts
+
+    async def time_out(*_):
+        """A stand-in for a slow connection, which another request overtakes."""
+        monkeypatch.setattr(twins.Twin, "open", real)
+        Context().run(write_and_read, quick)
+        raise TimeoutError
+
+    twins.twins.close_idle()
+    monkeypatch.setattr(twins.Twin, "open", time_out)
+    assert write_and_read(slow) == {"moved": 1, "guessed": 1}
+    assert write_and_read(quick) == {"moved": 1}
+
+
+WITH_GREENLETS = """
+import os, sys, time, psycopg2
+from rendezvous_raft.instrument.sql import twins
+from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
+
+twins.IDLE_S = 0.1
+link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
+twin = twins.twins.take(link.address(), None, is_async=False)
+twin.link = link
+twins.twins.give_back(twin)
+if not os.fork():
+    time.sleep(0.3)
+    os._exit(0)
+os.wait()
+link.connection.cursor().execute("SET client_connection_check_interval = 100")
+try:
+    with twin.within(0.1):
+        link.connection.cursor().execute("SELECT pg_sleep(20)")
+except psycopg2.Error:
+    print(twin.has_expired)
+"""
+
+
+@pytest.mark.parametrize(
+    "patch",
+    ["import gevent.monkey; gevent.monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
+)
+@using([DJANGO])
+def test_with_greenlets_a_fork_is_quiet_and_a_blocking_driver_is_interrupted(rig, patch):
+    command = [sys.executable, "-c", patch + WITH_GREENLETS, rig.servers.urls["eu"]]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stdout == "True\n"
+    assert "Traceback" not in done.stderr
 
 
 @using([DJANGO, "postgresql+psycopg_async"])
