@@ -335,7 +335,7 @@ def digest(ctx: click.Context, /, *, timeout: float) -> None:
             session,
             "the members have different states",
             next_step="keep all data directories: a member that differs may be the only one with"
-            ' some acknowledged writes. Follow "A member has diverged" in deploy/README.md',
+            ' some acknowledged writes. Follow "A member has diverged" in docs/recovery.md',
             exit_code=ExitCode.FAILED,
         )
     if not compared:

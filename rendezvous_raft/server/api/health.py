@@ -26,7 +26,7 @@ IDLE_S_MAX = 5.0
 """The event loop or an engine that has not run for this long is stuck."""
 WATCH_INTERVAL_S = 0.5
 """How often `Watch` checks whether the status has changed."""
-AFTER_DIVERGENCE = 'keep its data directory, and follow "A member has diverged" in deploy/README.md'
+AFTER_DIVERGENCE = 'keep its data directory, and follow "A member has diverged" in docs/recovery.md'
 HEALTH_SERVICE = "grpc.health.v1.Health"
 
 

@@ -33,7 +33,10 @@ from rendezvous_raft.types import Role, Standing
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-GUIDE = (Path(__file__).resolve().parents[3] / "deploy/README.md").read_text(encoding="utf-8")
+ROOT = Path(__file__).resolve().parents[3]
+GUIDE = "".join(
+    (ROOT / page).read_text(encoding="utf-8") for page in ("deploy/README.md", "docs/recovery.md")
+)
 NAMES = ("eu-1", "us-1", "ap-1")
 COMMAND_TIMEOUT_S = 30.0
 SHELL = f"""
