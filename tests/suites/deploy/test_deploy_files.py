@@ -35,6 +35,9 @@ def test_all_files_name_the_same_version() -> None:
         version = tomllib.load(file)["project"]["version"]
     for name, text in (
         ("Dockerfile", f"ARG VERSION={version}\n"),
+        ("deploy/aws/cluster.toml", f"rendezvous_raft-{version}-py3"),
+        ("deploy/aws/local.toml", f"rendezvous_raft-{version}-py3"),
+        ("deploy/helm/README.md", f"rendezvous-raft:{version}\n"),
         ("deploy/docker/compose.yaml", f"image: rendezvous-raft:{version}\n"),
         ("deploy/kubernetes/replicate.yaml", f"image: rendezvous-raft:{version}\n"),
         ("deploy/helm/rendezvous/Chart.yaml", f"version: {version}\nappVersion: {version}\n"),

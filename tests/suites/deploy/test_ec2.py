@@ -69,7 +69,8 @@ def config(session: boto3.Session, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     requests.post(f"{os.environ['AWS_ENDPOINT_URL']}/moto-api/reset", timeout=10)
     monkeypatch.setattr("boto3.Session", lambda: session)
     monkeypatch.setattr("deploy.aws.__main__.PATIENCE_S", 0.0)  # the simulation is never late
-    (tmp_path / "rendezvous_raft-0.1.0-py3-none-any.whl").write_bytes(b"wheel")
+    wheel = tomllib.loads(EXAMPLE.read_text(encoding="utf-8"))["wheel"]
+    (tmp_path / Path(wheel).name).write_bytes(b"wheel")
     file = tmp_path / "cluster.toml"
     file.write_text(EXAMPLE.read_text(encoding="utf-8").replace("../../dist/", ""), "utf-8")
     return file

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import tarfile
+import tomllib
 import venv
 import zipfile
 from importlib.metadata import distribution
@@ -21,6 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 ROOT = Path(__file__).resolve().parents[3]
+VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
 needs_tools = pytest.mark.skipif(
     not all(map(find_spec, ("build", "hatchling", "twine", "cyclonedx_py"))),
     reason="the dependency group `release` is not installed",
@@ -34,7 +36,7 @@ def checkout(tmp_path: Path) -> Path:
     shutil.copytree(ROOT / "rendezvous_raft", root / "rendezvous_raft")
     for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(ROOT / name, root)
-    (root / "CHANGELOG.md").write_text("## 0.1.0 (2026-01-31)\n", encoding="utf-8")
+    (root / "CHANGELOG.md").write_text(f"## {VERSION} (2026-01-31)\n", encoding="utf-8")
     git(root, "init", "--quiet")
     commit(root)
     return root
@@ -51,16 +53,16 @@ def commit(root: Path) -> None:
 
 
 def test_a_checkout_with_changes_is_not_released(checkout: Path) -> None:
-    assert check_checkout(checkout) == "0.1.0"
+    assert check_checkout(checkout) == VERSION
     (checkout / "new.py").touch()
     with pytest.raises(NotReady, match=r"commit or remove these changes first:\n\?\? new\.py"):
         check_checkout(checkout)
 
 
 def test_a_version_without_a_date_is_not_released(checkout: Path) -> None:
-    (checkout / "CHANGELOG.md").write_text("## 0.1.0 (unreleased)\n", encoding="utf-8")
+    (checkout / "CHANGELOG.md").write_text(f"## {VERSION} (unreleased)\n", encoding="utf-8")
     commit(checkout)
-    with pytest.raises(NotReady, match=r"CHANGELOG\.md: give version 0\.1\.0 a section"):
+    with pytest.raises(NotReady, match=rf"CHANGELOG\.md: give version {VERSION} a section"):
         check_checkout(checkout)
 
 
@@ -71,13 +73,13 @@ def test_two_builds_are_equal_and_have_only_what_was_committed(
     (checkout / "dist").mkdir()
     (checkout / "dist" / "ignored").touch()
     source, wheel = sorted(build_packages(checkout, tmp_path), key=lambda file: file.suffix)
-    assert wheel.name == "rendezvous_raft-0.1.0-py3-none-any.whl"
+    assert wheel.name == f"rendezvous_raft-{VERSION}-py3-none-any.whl"
     with zipfile.ZipFile(wheel) as packed:
         for file in (ROOT / "rendezvous_raft/server/console/static").iterdir():
             assert file.relative_to(ROOT).as_posix() in packed.namelist()
     with tarfile.open(source) as archive:
         names = archive.getnames()
-    assert "rendezvous_raft-0.1.0/rendezvous_raft/__init__.py" in names
+    assert f"rendezvous_raft-{VERSION}/rendezvous_raft/__init__.py" in names
     assert not any("ignored" in name for name in names)
 
 

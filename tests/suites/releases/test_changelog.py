@@ -1,17 +1,35 @@
-"""The changelog, the manual and the compatibility gate name the same releases."""
+"""Each release has its own number, on which the changelog, the manual and the gate agree."""
 
 from __future__ import annotations
 
 import re
+import tomllib
+
+from packaging.version import Version
+
+from scripts.check_releases import RELEASES, ROOT
 
 
-def test_every_recorded_release_has_a_dated_section_and_an_upgrade_path(pytestconfig):
-    root = pytestconfig.rootpath
-    recorded = {file.parent.name for file in root.glob("tests/**/releases/*/interfaces.json")}
-    changelog = (root / "CHANGELOG.md").read_text(encoding="utf-8")
-    dated = set(re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", changelog, re.MULTILINE))
-    upgrading = (root / "docs" / "upgrading.md").read_text(encoding="utf-8")
-    listed = re.search(r"from each release: (.*?)\. ", upgrading)[1]
-    assert "294f089" in recorded
-    assert recorded <= dated  # A release is dated before the gate records it.
-    assert recorded == set(re.findall(r"`(\S+)`", listed))
+def read(name: str) -> str:
+    return (ROOT / name).read_text(encoding="utf-8")
+
+
+VERSION = tomllib.loads(read("pyproject.toml"))["project"]["version"]
+SECTIONS = re.findall(r"^## (\S+) \((.*)\)$", read("CHANGELOG.md"), re.MULTILINE)
+LISTED = re.findall(r"^\| (\d[\d.]+) \| `(\S+)` \|", read("docs/upgrading.md"), re.MULTILINE)
+
+
+def test_every_recorded_release_has_a_number_and_a_dated_section():
+    assert "294f089" in RELEASES
+    assert sorted(commit for _, commit in LISTED) == RELEASES
+    assert [number for number, _ in SECTIONS] == [VERSION, *(number for number, _ in LISTED)]
+    assert all(re.fullmatch(r"\d{4}-\d\d-\d\d", date) for _, date in SECTIONS[1:])
+
+
+def test_no_released_number_is_used_again():
+    released = [Version(number) for number, _ in LISTED]
+    assert released == sorted(set(released), reverse=True)
+    assert Version(VERSION) > released[0], (
+        f"{released[0]} is released: raise the version in pyproject.toml,"
+        " and begin a section for it in CHANGELOG.md"
+    )
