@@ -81,6 +81,7 @@ class _Progress:
         "others_open",
         "others_revision",
         "own",
+        "paths",
         "proceeds",
         "reads",
         "registrations",
@@ -88,6 +89,7 @@ class _Progress:
         "summarise",
         "summarised",
         "summary",
+        "task",
         "unnamed",
         "unneeded",
         "unsent",
@@ -135,6 +137,8 @@ class _Progress:
         """The highest revision that did not come from the registration of its own markers."""
         self.exports = self.changes = 0
         self.proceeds = False
+        self.paths: tuple[str, ...] = ()
+        self.task = ""
         self.reads: Any = None
 
 
@@ -356,6 +360,24 @@ class Session:
     @proceeds.setter
     def proceeds(self, proceeds: bool) -> None:
         self._progress.proceeds = proceeds
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """The path of the call with and without the application's prefix, or a method of gRPC."""
+        return self._progress.paths
+
+    @paths.setter
+    def paths(self, paths: tuple[str, ...]) -> None:
+        self._progress.paths = paths
+
+    @property
+    def task(self) -> str:
+        """The name of the task that this process runs for the request. Empty: none."""
+        return self._progress.task
+
+    @task.setter
+    def task(self, task: str) -> None:
+        self._progress.task = task
 
     @property
     def reads(self) -> Any:

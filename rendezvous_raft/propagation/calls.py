@@ -267,6 +267,7 @@ class IncomingCall:
                 self.session.note_loss()
         if admission is not None and self.session is not None:
             self.session.proceeds = admission.proceeds
+            self.session.paths = paths = tuple(paths)
             self.hold = admission.hold_of(paths, self.session)
         if (cookies or tokens) and self._cookie is not None and self.session is not None:
             if tokens:
