@@ -1,4 +1,4 @@
-"""The demo: runs one workload twice, first without Rendezvous and then with it."""
+"""The demo: runs one workload without Rendezvous, and then with it while its leader is killed."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 
 from rendezvous_raft.devcluster.cluster import NodeEvent
 from rendezvous_raft.lab.demo_report import DemoReport, DemoSettings
+from rendezvous_raft.lab.failover import run_with_failover
 from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.trial import Mode, Progress, Trial
 from rendezvous_raft.lab.workload import Load
@@ -30,14 +31,20 @@ async def run_demo(settings: DemoSettings, *, directory: Path, progress: Progres
     async with Trial(settings, directory, progress=progress, report=events.append) as trial:
         progress.phase("without Rendezvous", settings.posts)
         first = await trial.run("without", Mode.BASELINE, load)
-        second = warm_up = None
+        second = warm_up = failover = None
         if settings.with_rendezvous:
             if (light := warm_up_load(load)).posts:
                 progress.phase("warming up", light.posts)
                 warm_up = await trial.run("warm", Mode.RENDEZVOUS, light)
             progress.phase("with Rendezvous", settings.posts)
-            second = await trial.run("with", Mode.RENDEZVOUS, load)
-    return DemoReport(settings, first, second, trial.leader_region, tuple(events), warm_up)
+            if settings.kills_leader:
+                earlier = warm_up.traces if warm_up else ()
+                second, failover = await run_with_failover(trial, "with", load, earlier=earlier)
+            else:
+                second = await trial.run("with", Mode.RENDEZVOUS, load)
+    return DemoReport(
+        settings, first, second, trial.leader_region, tuple(events), warm_up, failover
+    )
 
 
 def warm_up_load(load: Load) -> Load:

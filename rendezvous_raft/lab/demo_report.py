@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rendezvous_raft.devcluster.cluster import NodeEvent
+from rendezvous_raft.lab.failover import Failover
 from rendezvous_raft.lab.plots import NEUTRAL_COLOR, WITH_COLOR, WITHOUT_COLOR, plot
 from rendezvous_raft.lab.traces import PostTrace, RunReport, RunSummary, cumulative, find_problems
 from rendezvous_raft.lab.trial import TrialSettings
@@ -28,6 +29,7 @@ class DemoSettings(TrialSettings):
     posts: int
     rate_per_s: float
     registers_in_background: bool = True
+    kills_leader: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,8 @@ class DemoReport:
     """Nodes that died during the demo."""
     warm_up: RunReport | None = None
     """The posts before the second run. Their times do not count, but their faults do."""
+    failover: Failover | None = None
+    """None if the demo has killed no leader."""
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -55,6 +59,12 @@ class DemoReport:
             known = find_problems(first, None)
             found = find_problems(first, self.warm_up.summary)
             problems += tuple(f"warm-up {one}" for one in found if one not in known)
+        if self.failover is not None and (lost := self.failover.lost_writes):
+            loss = (
+                f"with Rendezvous: the cluster lost {len(lost)} of {self.failover.checked_writes}"
+                f" acknowledged writes, first the registration of post {lost[0]}"
+            )
+            problems += (loss,)
         return problems
 
     @property
@@ -85,7 +95,7 @@ def report_fields(
             first write of the run.
     """
     settings = report.settings
-    second = report.with_rendezvous
+    second, failover = report.with_rendezvous, report.failover
     return {
         "format": JSON_FORMAT_VERSION,
         "ok": not report.problems,
@@ -108,6 +118,7 @@ def report_fields(
         },
         "versions": dict(versions),
         "leader_region": report.leader_region or None,
+        "failover": _timed_fields(failover, _origin_s(second)) if failover and second else None,
         "events": [
             {"event": event.change.value, "node": event.node, "detail": event.detail}
             for event in report.events
@@ -122,14 +133,18 @@ def report_fields(
 def _run_fields(run: RunReport, *, raw: bool) -> dict[str, object]:
     fields: dict[str, object] = {"summary": dataclasses.asdict(run.summary)}
     if raw:
-        origin_s = min((trace.write_started_at_s for trace in run.traces), default=0.0)
-        fields["posts"] = [_post_fields(trace, origin_s) for trace in run.traces]
+        origin_s = _origin_s(run)
+        fields["posts"] = [_timed_fields(trace, origin_s) for trace in run.traces]
     return fields
 
 
-def _post_fields(trace: PostTrace, origin_s: float) -> dict[str, object]:
+def _origin_s(run: RunReport) -> float:
+    return min((trace.write_started_at_s for trace in run.traces), default=0.0)
+
+
+def _timed_fields(timed: PostTrace | Failover, origin_s: float) -> dict[str, object]:
     fields: dict[str, object] = {}
-    for name, value in dataclasses.asdict(trace).items():
+    for name, value in dataclasses.asdict(timed).items():
         is_time = name.endswith("_at_s") and isinstance(value, float)
         fields[name] = round(value - origin_s, 6) if is_time else value
     return fields
@@ -150,11 +165,14 @@ def plot_demo(report: DemoReport, path: Path) -> None:
         f" {settings.datastore} datastore; one machine, emulated delays"
     )
     color = WITHOUT_COLOR if report.warnings else NEUTRAL_COLOR
-    with plot(path, (11, 5), "\n".join((conditions, *report.warnings)), color=color) as figure:
+    layout, inches = ("SD;FF", (11, 7.5)) if report.failover else ("SD", (11, 5.0))
+    with plot(path, inches, "\n".join((conditions, *report.warnings)), color=color) as figure:
         figure.suptitle(headline(report), fontsize=15, fontweight="bold")
-        shares, distributions = figure.subplots(1, 2, width_ratios=(2, 3))
-        _draw_shares(shares, report)
-        _draw_distributions(distributions, report)
+        panels = figure.subplot_mosaic(layout, width_ratios=(2, 3))
+        _draw_shares(panels["S"], report)
+        _draw_distributions(panels["D"], report)
+        if report.failover and report.with_rendezvous:
+            _draw_failover(panels["F"], report.with_rendezvous, report.failover)
 
 
 def headline(report: DemoReport) -> str:
@@ -164,7 +182,8 @@ def headline(report: DemoReport) -> str:
         return f"Missed reads: {share}"
     summary = report.with_rendezvous.summary
     added = f", {summary.added_ms.mean:.0f} ms added" if summary.added_ms else ""
-    return f"Missed reads: {share} → {summary.inconsistent_share * 100:.0f} %{added}"
+    killed = ", with the leader killed" if report.failover else ""
+    return f"Missed reads: {share} → {summary.inconsistent_share * 100:.0f} %{added}{killed}"
 
 
 def _draw_shares(axes: Axes, report: DemoReport) -> None:
@@ -212,3 +231,25 @@ def _draw_curve(
 ) -> None:
     values, shares = cumulative(seconds(trace) * 1_000 for trace in run.traces)
     axes.step(values, shares, where="post", color=color, label=label)
+
+
+def _draw_failover(axes: Axes, run: RunReport, failover: Failover) -> None:
+    origin_s = _origin_s(run)
+    axes.scatter(
+        [trace.released_at_s - trace.added_s - origin_s for trace in run.traces],
+        [trace.added_s * 1_000 for trace in run.traces],
+        s=6,
+        color=[WITH_COLOR if trace.consistent else WITHOUT_COLOR for trace in run.traces],
+        label="a protected read",
+    )
+    killed_s = failover.killed_at_s - origin_s
+    recovered_s = killed_s + failover.failover_ms / 1_000
+    axes.axvline(killed_s, color=WITHOUT_COLOR, label="SIGKILL of the leader")
+    axes.axvspan(killed_s, recovered_s, color=WITHOUT_COLOR, alpha=0.1, label="failover")
+    axes.set_title(
+        f"Failover in {failover.failover_ms:.0f} ms, {len(failover.lost_writes)} of"
+        f" {failover.checked_writes} writes lost, {run.summary.inconsistent} stale reads"
+    )
+    axes.set_xlabel("arrival of post and notification, seconds into the run")
+    axes.set_ylabel("extra wait, ms")
+    axes.legend(loc="upper left", frameon=False)

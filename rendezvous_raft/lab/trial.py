@@ -202,6 +202,7 @@ class Trial:
         load: Load,
         *,
         on_post: Callable[[], None] = lambda: None,
+        on_write: Callable[[int], None] = lambda _number: None,
     ) -> RunReport:
         """Runs the workload once.
 
@@ -210,6 +211,7 @@ class Trial:
             mode: How writer and reader coordinate.
             load: Number, rate and size of the posts.
             on_post: Called after each post.
+            on_write: Called with the number of each post, from 0, when its write begins.
         """
 
         def progress() -> None:
@@ -230,7 +232,7 @@ class Trial:
             measuring = asyncio.create_task(_measure_timers(delays_s))
             try:
                 with _without_long_collections():
-                    result = await workload.run()
+                    result = await workload.run(on_write)
             finally:
                 measuring.cancel()
         summary = summarize(

@@ -373,11 +373,15 @@ class Workload:
         self._errors: list[str] = []
         self._ids = IdFactory()
 
-    async def run(self) -> WorkloadResult:
-        """Writes every post, reads each once, and waits until all of them are visible."""
+    async def run(self, on_write: Callable[[int], None] = lambda _number: None) -> WorkloadResult:
+        """Writes every post, reads each once, and waits until all of them are visible.
+
+        Args:
+            on_write: Called with the number of each post, from 0, when its write begins.
+        """
         async with asyncio.TaskGroup() as tasks:
             receiving = tasks.create_task(self._receive(tasks))
-            await self._write_all(tasks)
+            await self._write_all(tasks, on_write)
             try:
                 async with asyncio.timeout(self._load.arrival_timeout_s):
                     await self._finished.wait()
@@ -393,7 +397,7 @@ class Workload:
             message_bytes=sum(sizes) / len(sizes) if sizes else None,
         )
 
-    async def _write_all(self, tasks: asyncio.TaskGroup) -> None:
+    async def _write_all(self, tasks: asyncio.TaskGroup, on_write: Callable[[int], None]) -> None:
         load = self._load
         random = Random(load.seed)  # noqa: S311 - a reproducible load, nothing secret
         starts_at_s = time.monotonic()
@@ -404,6 +408,7 @@ class Workload:
             tasks.create_task(
                 self._write(f"{self._run_name}-{number:06d}", body, sent_at_s=starts_at_s)
             )
+            on_write(number)
 
     async def _write(self, post_id: str, body: bytes, *, sent_at_s: float) -> None:
         """The writer's side of one post: register, write, notify."""

@@ -11,6 +11,7 @@ from rendezvous_raft.admin.figures import Distribution, percentile
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab.demo import warm_up_load
 from rendezvous_raft.lab.demo_report import DemoReport, DemoSettings, headline
+from rendezvous_raft.lab.failover import acknowledged_posts
 from rendezvous_raft.lab.stores.geo import POSTS_MAX
 from rendezvous_raft.lab.traces import PostTrace, RunReport, cumulative, find_problems, summarize
 from rendezvous_raft.lab.workload import Load
@@ -34,6 +35,15 @@ def trace(**changes: object) -> PostTrace:
         "consistent": True,
     }
     return PostTrace(**{**fields, **changes})  # type: ignore[arg-type]
+
+
+def test_neither_an_expired_nor_an_unacknowledged_write_can_count_as_lost() -> None:
+    posts = [
+        trace(post_id="expired", write_started_at_s=390.0, registration_s=0.1),
+        trace(post_id="acknowledged", write_started_at_s=900.0, registration_s=0.1),
+        trace(post_id="in flight", write_started_at_s=999.0, registration_s=2.0),
+    ]
+    assert acknowledged_posts(posts, 1_000.0) == {"acknowledged"}
 
 
 def test_percentiles_interpolate() -> None:

@@ -44,6 +44,10 @@ demo does this twice: first without Rendezvous, then with it. In the second run,
 waits on the Rendezvous node of its own region until the post has arrived. A few seconds of
 light load come before it, so that it shows a cluster that has settled.
 
+Half-way through the second run, the demo kills the leader's process with SIGKILL. The other nodes
+elect a new leader, and the load goes on. The demo then asks them for the registrations that the
+cluster has acknowledged, and counts each missing one as a lost write.
+
 Everything runs on this machine, with emulated delays between regions: the nodes, the datastore, and
 a queue in place of a message broker.
 
@@ -55,6 +59,8 @@ Times in the result:
                       in the reader's region
   extra wait          how long the reader still waited after both post and
                       notification had arrived
+  failover            from the kill until the cluster has acknowledged a
+                      new write
   delay of timers     how late timers fire on this machine. Above 10 ms, it
                       is too busy for meaningful times, and the demo says so
 
@@ -62,7 +68,7 @@ The replication lag is an input of the demo, and it determines the share of inco
 without Rendezvous.
 
 Exit status 0: the first run had inconsistent reads, the second run had none, and there were no
-timeouts or errors. Otherwise the exit status is 1.
+lost writes, timeouts or errors. Otherwise the exit status is 1.
 """
 DEMO_EPILOG = examples(
     "rendezvous demo",
@@ -103,6 +109,7 @@ DEMO_EPILOG = examples(
     help="Write a plot of the results to this PNG file.",
 )
 @click.option("--no-rendezvous", is_flag=True, help="Only do the run without Rendezvous.")
+@click.option("--no-kill", is_flag=True, help="Do not kill the leader.")
 @output_options
 @click.pass_context
 def demo(
@@ -120,6 +127,7 @@ def demo(
     json_path: Path | None,
     plot_path: Path,
     no_rendezvous: bool,
+    no_kill: bool = False,
 ) -> None:
     """Runs the demo and prints, saves and plots the results. Users see `HELP`."""
     session = session_of(ctx)
@@ -139,8 +147,10 @@ def demo(
         lag_p99_ms=lag_p99_ms,
         seed=seed,
         with_rendezvous=not no_rendezvous,
+        kills_leader=not no_kill,
     )
-    configure_logs(level="warning", style="console")  # the monitors run in this process
+    # The monitors run in this process, and would warn of every retry that the kill causes.
+    configure_logs(level="warning" if no_kill else "error", style="console")
     report = run_in_directory(
         session,
         lambda directory, progress: run_demo(settings, directory=directory, progress=progress),
@@ -158,7 +168,8 @@ def _publish(
 ) -> None:
     versions = installed_versions()
     for event in report.events:
-        session.note(f"node {event.node} {EVENT_TEXTS[event.change]} ({event.detail})")
+        if report.failover is None or event.node != report.failover.killed_node:
+            session.note(f"node {event.node} {EVENT_TEXTS[event.change]} ({event.detail})")
     session.print_answer(
         report_fields(report, versions=versions, raw=False), comparison_table(report)
     )
@@ -166,6 +177,11 @@ def _publish(
         click.echo(f"warning: {warning} Run the demo again on a quiet machine.", err=True)
     if session.format is OutputFormat.TABLE and report.with_rendezvous is not None:
         session.note(f"The leader was in region {report.leader_region}.")
+        if failover := report.failover:
+            session.note(
+                f"Half-way, the demo killed the leader {failover.killed_node} with SIGKILL,"
+                f" and {failover.new_leader} took over."
+            )
     if json_path is not None:
         text = json.dumps(report_fields(report, versions=versions), indent=1)
         json_path.write_text(text + "\n", encoding="utf-8")
@@ -185,6 +201,12 @@ def comparison_table(report: DemoReport) -> Table:
         runs.append(report.with_rendezvous.summary)
         headings.append("with Rendezvous")
     rows = tuple((label, *(cell(run) for run in runs)) for label, cell in _MEASURES)
+    if failover := report.failover:
+        rows += (
+            ("failover after a kill of the leader", "", f"{failover.failover_ms:.0f} ms"),
+            ("lost writes", "", f"{len(failover.lost_writes)} of {failover.checked_writes}"),
+            ("stale reads after the kill", "", f"{failover.stale_reads} of {failover.reads}"),
+        )
     settings = report.settings
     title = (
         f"{settings.datastore} store, written in {settings.writer_region}, "

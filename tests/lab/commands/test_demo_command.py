@@ -107,6 +107,14 @@ def test_defaults_are_the_documented_ones(invoke: Invoke, asked: list[DemoSettin
     assert (settings.lag_median_ms, settings.lag_p99_ms) == (200, 500)
 
 
+def test_the_leader_is_killed_unless_a_flag_spares_it(
+    invoke: Invoke, asked: list[DemoSettings]
+) -> None:
+    invoke("demo")
+    invoke("demo --no-kill")
+    assert [settings.kills_leader for settings in asked] == [True, False]
+
+
 def test_distances_given_win_over_the_usual_ones(invoke: Invoke, asked: list[DemoSettings]) -> None:
     invoke("demo --regions eu,us,mars --rtt-ms us-eu=10,eu-mars=4000 --datastore redis")
     (settings,) = asked

@@ -13,12 +13,32 @@ import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 POSTS = 40
+# Stands in for a faulty cluster: one acknowledged request is not stored under its id, and no read
+# finds its post.
+FAULTY_DEMO = """
+import runpy
+from rendezvous_raft.lab import workload
+
+register = workload.RendezvousCoordination.register
+
+def misplace(self, post_id, *rest):
+    return register(self, post_id.replace("with-000003", "elsewhere"), *rest)
+
+async def find_nothing(read):
+    return None
+
+workload.RendezvousCoordination.register = misplace
+workload.first_answer = find_nothing
+runpy.run_module("rendezvous_raft", run_name="__main__")
+"""
 
 
-def perform(tmp_path: Path, *flags: str) -> tuple[subprocess.CompletedProcess[str], Any]:
+def perform(
+    tmp_path: Path, *flags: str, program: tuple[str, str] = ("-m", "rendezvous_raft")
+) -> tuple[subprocess.CompletedProcess[str], Any]:
     done = subprocess.run(
         [
-            *(sys.executable, "-m", "rendezvous_raft", "demo", "--posts", str(POSTS)),
+            *(sys.executable, *program, "demo", "--posts", str(POSTS)),
             *("--rate", "100", "--json", "numbers.json", *flags),
         ],
         capture_output=True,
@@ -64,13 +84,32 @@ def test_inconsistent_without_and_consistent_with(tmp_path: Path, datastore: str
     assert len(guarded["posts"]) == POSTS
     assert all(post["consistent"] for post in guarded["posts"])
     assert numbers["leader_region"] == "eu"
+    failover = numbers["failover"]
+    (death,) = numbers["events"]
+    assert death["node"] == failover["killed_node"] != failover["new_leader"]
+    assert "SIGKILL" in death["detail"]
+    assert 0 < failover["killed_at_s"] < max(post["read_at_s"] for post in guarded["posts"])
+    assert failover["checked_writes"] == POSTS + POSTS // 4  # with the warm-up
+    assert (failover["lost_writes"], failover["stale_reads"]) == ([], 0)
+    assert f"kill of the leader\t-\t{failover['failover_ms']:.0f} ms" in done.stdout
     assert (tmp_path / "rendezvous-demo.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_lost_write_and_a_stale_read_fail_the_demo(tmp_path: Path) -> None:
+    done, numbers = perform(tmp_path, program=("-c", FAULTY_DEMO))
+    assert done.returncode == 1, done.stderr
+    assert numbers["ok"] is False
+    assert numbers["failover"]["lost_writes"] == ["with-000003"]
+    assert "lost writes\t-\t1 of 50" in done.stdout
+    assert "lost 1 of 50 acknowledged writes" in done.stderr
+    assert numbers["failover"]["stale_reads"] == numbers["failover"]["reads"] > 0
 
 
 def test_without_rendezvous_no_cluster_is_needed(tmp_path: Path) -> None:
     done, numbers = perform(tmp_path, "--no-rendezvous")
     assert done.returncode == 0, done.stderr
     assert numbers["runs"]["with"] is None
+    assert numbers["failover"] is None
 
 
 def test_a_lag_shorter_than_the_notification_shows_nothing_and_fails(tmp_path: Path) -> None:
