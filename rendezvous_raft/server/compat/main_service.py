@@ -92,7 +92,7 @@ def handler(handlers: RpcHandlers, node: Node) -> grpc.GenericRpcHandler:
 class MainService:
     """Converts each call to calls of the node, and the answer back.
 
-    It decides nothing else. `DESIGN.md` lists where its answers differ from the native API.
+    It decides nothing else. docs/compat-reference.md lists its answers.
     """
 
     def __init__(self, node: Node) -> None:

@@ -83,6 +83,18 @@ def links(tree: Tree) -> Iterator[Finding]:
                 yield Finding(source.path, number, f"{target!r}: no such heading")
 
 
+def design_links(tree: Tree) -> Iterator[Finding]:
+    """Pages for users give their facts themselves, and link to no design notes."""
+    for source in tree.sources:
+        is_manual = source.path == "README.md" or source.within(
+            "docs", "deploy", "examples", "proto"
+        )
+        if is_manual and source.path.endswith(".md"):
+            for number, target in _links_of(source):
+                if "DESIGN.md" in target:
+                    yield Finding(source.path, number, f"{target!r}: move the facts to docs/")
+
+
 def _without_fences(text: str) -> str:
     # Line ends stay, so that line numbers stay.
     return FENCE.sub(lambda match: "\n" * match[0].count("\n"), text)
