@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _detours, evidence, results
+from rendezvous_raft.client import _policy, evidence, results
 from rendezvous_raft.client._messages import (
     CHECK_REQUEST,
     AnswerT,
@@ -178,7 +178,7 @@ class Call(Generic[AnswerT, ResultT]):
     def scouts(self) -> Sequence[Scout]:
         """Returns the scouts that the client must start before the next attempt of this call."""
         retries = self._retries
-        if not (retries.detours.cut_off_at and isinstance(self.content, pb.WaitRequestRequest)):
+        if not (retries.detours and isinstance(self.content, pb.WaitRequestRequest)):
             return ()
         endpoints = retries.detours.to_scout(clock.monotonic())
         return [Scout(retries, endpoint, self.content.request_id) for endpoint in endpoints]
@@ -217,7 +217,7 @@ class Call(Generic[AnswerT, ResultT]):
             blocked_until=until,
             is_free=is_free,
         )
-        stays = _detours.sends_back(error) and self.attempt.endpoint == failed.endpoint
+        stays = _policy.sends_back(error) and self.attempt.endpoint == failed.endpoint
         if stays and now >= self._started_at + self.cut_off_patience_s:
             raise error
         self.sent_at = now + self.attempt.pause_s
@@ -250,14 +250,14 @@ class Call(Generic[AnswerT, ResultT]):
             # Once its time is over, a wait needs an answer more than a better node.
             has_time = self.wait_s is None or elapsed_s < self.wait_s
             if has_time and len(self._retries.endpoints.names) > 1:
-                patience_s = min(patience_s, _detours.patience_s(attempt.number))
+                patience_s = min(patience_s, _policy.patience_s(attempt.number))
             self.content.cut_off_patience_ms = math.ceil(min(1e3 * patience_s, _PATIENCE_MS_MAX))
         return attempt_s
 
     def succeed(self, answer: AnswerT | Registered) -> ResultT:
         """Converts the answer, and stores in the context what the answer proves."""
         self._retries.succeeded(self.method.kind, self.attempt)
-        if self._retries.detours.cut_off_at and self.method.is_write:
+        if self._retries.detours and self.method.is_write:
             self._retries.detours.has_leader(self.attempt.endpoint, clock.monotonic())
         if self.attempt.number > 1 and isinstance(answer, pb.WaitRequestResponse):
             self._add_earlier_attempts(answer)
@@ -347,6 +347,7 @@ class Scout:
     """
 
     def __init__(self, retries: Retries, endpoint: str, request_id: str) -> None:
+        assert retries.detours is not None  # noqa: S101 - they ask for scouts
         self._detours, timeout_s = retries.detours, retries.policy.attempt_s_max
         request = pb.CheckRequestRequest(
             request_id=request_id, consistency=types.CONSISTENCY_LINEARIZABLE

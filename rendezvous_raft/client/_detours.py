@@ -14,27 +14,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from rendezvous_raft.errors import NoLeader, RendezvousError
-
 SCOUT_INTERVAL_S = 2.0
 """Least time between two rounds of scouts."""
 MEMORY_S = 30.0
 """How long a node counts as cut off after it has last said so."""
-PATIENCE_S_MIN = 0.1
-PATIENCE_S_MAX = 2.0
-"""How long a wait without a refuge stays on its node doubles from the first value to the second."""
-
-
-def sends_back(error: RendezvousError) -> bool:
-    """Returns whether a node has ended a call only because another node may serve it better."""
-    return isinstance(error, NoLeader) and "cut_off" in error.details
-
-
-def patience_s(attempt_number: int) -> float:
-    """Returns how long a node that is cut off may keep this attempt of a wait."""
-    if attempt_number == 1:
-        return 0.0
-    return min(PATIENCE_S_MAX, PATIENCE_S_MIN * 2.0 ** min(attempt_number - 2, 32))
 
 
 class Detours:
@@ -49,6 +32,10 @@ class Detours:
         """When each node without a leader has last said so. Usually empty."""
         self._refuges: dict[str, float] = {}
         self._scouted_at = -math.inf
+
+    def __bool__(self) -> bool:
+        """Returns whether some node is cut off."""
+        return bool(self.cut_off_at)
 
     def lacks_leader(self, name: str, now: float) -> None:
         """Notes that a node has no leader."""

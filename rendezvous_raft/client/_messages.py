@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from enum import Enum
 from functools import cache, lru_cache, partial
 from operator import attrgetter
@@ -31,7 +31,6 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client import results
@@ -46,8 +45,6 @@ from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX, LOCATOR_BYTE
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,
-    Role,
-    Standing,
     Status,
     Verdict,
     WaitOutcome,
@@ -56,6 +53,7 @@ from rendezvous_raft.types import (
 )
 
 if TYPE_CHECKING:
+    from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
     from rendezvous_raft.tls.protection import SecurityStatus
 
 REQUEST_BYTES_MAX = GRPC_MESSAGE_BYTES_MAX - 128
@@ -242,11 +240,9 @@ def _largest_field(request: Message) -> str:
 _Convert: TypeAlias = Callable[[Any], Any]
 
 _EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
-_APPLY_LAG_MAX = 10_000
-"""Committed entries that a healthy node of release 294f089 may still have to apply."""
 
 
-class _Members(dict[int, Any]):
+class Members(dict[int, Any]):
     """The members of an enum by their numbers on the wire, where their names have a prefix."""
 
     def __init__(self, members: type[Enum], on_wire: Any, prefix: str) -> None:
@@ -261,15 +257,13 @@ class _Members(dict[int, Any]):
         )
 
 
-ENUMS: dict[type[Enum], _Members] = {
-    members: _Members(members, on_wire, prefix)
+ENUMS: dict[type[Enum], Members] = {
+    members: Members(members, on_wire, prefix)
     for members, on_wire, prefix in (
         (Status, types.Status, "STATUS"),
         (WaitOutcome, types.WaitOutcome, "WAIT_OUTCOME"),
         (BranchKind, types.BranchKind, "BRANCH_KIND"),
         (Verdict, types.Verdict, "VERDICT"),
-        (Role, admin.Role, "ROLE"),
-        (Standing, admin.Standing, "STANDING"),
         (results.SubscriptionEventKind, pb.SubscriptionEventKind, "SUBSCRIPTION_EVENT_KIND"),
     )
 }
@@ -371,27 +365,6 @@ def subscription_events(answer: pb.SubscribeResponse) -> list[results.Subscripti
     ]
 
 
-def cluster(answer: admin.GetClusterStatusResponse) -> results.ClusterDescription:
-    """Converts the answer of GetClusterStatus."""
-    found, failed = result_of(results.ClusterDescription, answer), _failed_checks(answer)
-    return replace(found, ready=not failed, failed_checks=failed)
-
-
-def _failed_checks(answer: admin.GetClusterStatusResponse) -> tuple[str, ...]:
-    """Returns why a node is not ready.
-
-    A node of release 294f089 reports neither readiness nor failed checks, so its status decides.
-    """
-    if answer.ready or answer.failed_checks:
-        return tuple(answer.failed_checks)
-    if answer.not_member:
-        return ("raft: not a member of the cluster",)
-    if not answer.leader:
-        return ("raft: no leader",)
-    lag = answer.commit_index - answer.applied_index
-    return (f"raft: {lag} committed entries behind",) if lag > _APPLY_LAG_MAX else ()
-
-
 def _security(security: admin.Security) -> SecurityStatus:
     from rendezvous_raft.tls.expiry import CertificateExpiry  # noqa: PLC0415 - only for operators
     from rendezvous_raft.tls.protection import Protection, SecurityStatus  # noqa: PLC0415
@@ -440,7 +413,8 @@ class Method(Generic[AnswerT, ResultT]):
         return f"/rendezvous.v1.{self.service}/{self.name}"
 
 
-def _as(kind: type[ResultT]) -> Callable[[Message], ResultT]:
+def as_result(kind: type[ResultT]) -> Callable[[Message], ResultT]:
+    """Returns the conversion of an answer to this dataclass."""
     return partial(result_of, kind)
 
 
@@ -458,35 +432,26 @@ def _write(
     )
 
 
-def _admin(
-    name: str,
-    answer: type[AnswerT],
-    convert: Callable[[AnswerT], ResultT],
-    kind: CallKind = CallKind.NON_IDEMPOTENT,
-) -> Method[AnswerT, ResultT]:
-    return Method("AdminService", name, answer, convert, kind)
-
-
 REGISTER_REQUEST = _write(
     "RegisterRequest",
     pb.RegisterRequestResponse,
-    _as(results.RegisterRequestResult),
+    as_result(results.RegisterRequestResult),
     "register_request",
 )
 REGISTER_BRANCH = _write(
     "RegisterBranch",
     pb.RegisterBranchResponse,
-    _as(results.RegisterBranchResult),
+    as_result(results.RegisterBranchResult),
     "register_branch",
 )
 REGISTER_BRANCHES = _write(
     "RegisterBranches",
     pb.RegisterBranchesResponse,
-    _as(results.RegisterBranchesResult),
+    as_result(results.RegisterBranchesResult),
     "register_branches",
 )
 CLOSE_BRANCH = _write(
-    "CloseBranch", pb.CloseBranchResponse, _as(results.CloseBranchResult), "close_branch"
+    "CloseBranch", pb.CloseBranchResponse, as_result(results.CloseBranchResult), "close_branch"
 )
 CLOSE_BRANCHES = _write(
     "CloseBranches", pb.CloseBranchesResponse, closed_branches, "close_branches"
@@ -494,47 +459,25 @@ CLOSE_BRANCHES = _write(
 EXECUTE_PATH = "/rendezvous.v1.MetadataService/Execute"
 """The stream on which writes, waits and checks travel together."""
 
-WAIT_REQUEST = _read("WaitRequest", pb.WaitRequestResponse, _as(results.WaitResult), "wait_request")
+WAIT_REQUEST = _read(
+    "WaitRequest", pb.WaitRequestResponse, as_result(results.WaitResult), "wait_request"
+)
 CHECK_REQUEST = _read(
-    "CheckRequest", pb.CheckRequestResponse, _as(results.CheckResult), "check_request"
+    "CheckRequest", pb.CheckRequestResponse, as_result(results.CheckResult), "check_request"
 )
 CHECK_BY_REGIONS = _read(
-    "CheckRequestByRegions", pb.CheckRequestByRegionsResponse, _as(results.RegionStatuses)
+    "CheckRequestByRegions", pb.CheckRequestByRegionsResponse, as_result(results.RegionStatuses)
 )
 FETCH_DEPENDENCIES = _read(
-    "FetchDependencies", pb.FetchDependenciesResponse, _as(results.Dependencies)
+    "FetchDependencies", pb.FetchDependenciesResponse, as_result(results.Dependencies)
 )
 DESCRIBE_REQUEST = _read(
-    "DescribeRequest", pb.DescribeRequestResponse, _as(results.RequestDescription)
+    "DescribeRequest", pb.DescribeRequestResponse, as_result(results.RequestDescription)
 )
-LIST_REQUESTS = _read("ListRequests", pb.ListRequestsResponse, _as(results.RequestPage))
+LIST_REQUESTS = _read("ListRequests", pb.ListRequestsResponse, as_result(results.RequestPage))
 SUBSCRIBE = _read("Subscribe", pb.SubscribeResponse, subscription_events)
 WATCH_REQUEST = _read(
     "WatchRequest",
     pb.WatchRequestResponse,
     lambda answer: DESCRIBE_REQUEST.convert(answer.description),
 )
-
-CLUSTER_STATUS = _admin("GetClusterStatus", admin.GetClusterStatusResponse, cluster, CallKind.READ)
-DIGEST = _admin("GetDigest", admin.GetDigestResponse, _as(results.DigestResult), CallKind.READ)
-TAKE_SNAPSHOT = _admin("TakeSnapshot", admin.TakeSnapshotResponse, _as(results.SnapshotResult))
-SAVE_SNAPSHOT = _admin(
-    "SaveSnapshot", admin.SaveSnapshotResponse, _as(results.SnapshotPart), CallKind.READ
-)
-TRANSFER_LEADERSHIP = _admin(
-    "TransferLeadership", admin.TransferLeadershipResponse, lambda answer: answer.target
-)
-INIT_CLUSTER = _admin("InitCluster", admin.InitClusterResponse, _as(results.InitClusterResult))
-LIST_SERVICES = _admin("ListServices", admin.ListServicesResponse, lambda page: page, CallKind.READ)
-SHARD_MAP = _admin("GetShardMap", admin.GetShardMapResponse, lambda answer: answer, CallKind.READ)
-BRANCH_USES = _admin(
-    "CountBranchUses", admin.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
-)
-CONSOLE_VIEW = _admin(
-    "GetConsoleView", admin.GetConsoleViewResponse, lambda answer: answer, CallKind.READ
-)
-FORGET_SERVICE = _admin(
-    "ForgetService", admin.ForgetServiceResponse, lambda answer: tuple(answer.regions)
-)
-ADD_MEMBER = _admin("AddMember", admin.AddMemberResponse, lambda _: None)
-REMOVE_MEMBER = _admin("RemoveMember", admin.RemoveMemberResponse, lambda _: None)

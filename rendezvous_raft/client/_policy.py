@@ -26,8 +26,8 @@ import enum
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from rendezvous_raft.client._detours import Detours, sends_back
 from rendezvous_raft.errors import (
     Disconnected,
     InternalError,
@@ -40,6 +40,12 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.types import value
 
+if TYPE_CHECKING:
+    from rendezvous_raft.client._detours import Detours
+
+PATIENCE_S_MIN = 0.1
+PATIENCE_S_MAX = 2.0
+"""How long a wait without a refuge stays on its node doubles from the first value to the second."""
 MAP_KEY = "rendezvous-shard-map-bin"
 """Trailing metadata of a unary write: the map, which a stream has in its responses."""
 ANY = ""
@@ -223,7 +229,8 @@ class Retries:
         self.write_endpoints = Endpoints(endpoints, policy)
         """What writes know of them. A node without a leader serves many reads, so a successful read
         must not send the next write there."""
-        self.detours = Detours(self.endpoints.names)
+        self.detours: Detours | None = None
+        """None until a node has lacked a leader."""
         self.budget = RetryBudget(policy)
         self.chance = chance
         self.failed_at = -math.inf
@@ -236,21 +243,25 @@ class Retries:
         if kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now, deadline, blocked_until)
         endpoint = self._endpoints_for(kind).choose(now)
-        if self.detours.cut_off_at and (kind is _READ or blocked_until is not None):
+        if self.detours and (kind is _READ or blocked_until is not None):
             endpoint = self.detours.around(endpoint, now)
         return Attempt(endpoint, deadline, 0.0, 1)
 
     def for_stream(self, now: float) -> str:
         """Returns the endpoint for a subscription or a watch."""
-        if self.detours.cut_off_at:
+        if self.detours:
             return self.detours.for_stream(self.endpoints.in_service(now), now)
         return self.endpoints.choose(now)
 
     def note(self, kind: CallKind, name: str, error: RendezvousError, now: float) -> None:
         """Notes what a failed attempt or stream says about its endpoint."""
         if isinstance(error, NoLeader):
+            from rendezvous_raft.client._detours import Detours  # noqa: PLC0415 - only for faults
+
+            if self.detours is None:
+                self.detours = Detours(self.endpoints.names)
             self.detours.lacks_leader(name, now)
-        elif _is_fault_of_endpoint(error):
+        elif self.detours is not None and _is_fault_of_endpoint(error):
             self.detours.failed(name)
         if sends_back(error):
             self.endpoints.succeeded(name)  # it may be the only one that answers
@@ -288,7 +299,9 @@ class Retries:
         self.note(kind, failed.endpoint, error, now)
         if sends_back(error) and now < deadline:  # the patience of the attempt replaces a pause
             deadline = self._attempt_deadline(now, deadline, blocked_until)
-            endpoint = self.detours.around(failed.endpoint, now)
+            endpoint = (
+                self.detours.around(failed.endpoint, now) if self.detours else failed.endpoint
+            )
             return Attempt(endpoint, deadline, 0.0, failed.number + 1, error, (), failed.pauses)
         is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite
         final = _final(error, failed.error if is_in_doubt else None)
@@ -371,3 +384,15 @@ def _final(error: RendezvousError, indefinite: RendezvousError | None) -> Rendez
         return indefinite
     error.definite = False
     return error
+
+
+def sends_back(error: RendezvousError) -> bool:
+    """Returns whether a node has ended a call only because another node may serve it better."""
+    return isinstance(error, NoLeader) and "cut_off" in error.details
+
+
+def patience_s(attempt_number: int) -> float:
+    """Returns how long a node that is cut off may keep this attempt of a wait."""
+    if attempt_number == 1:
+        return 0.0
+    return min(PATIENCE_S_MAX, PATIENCE_S_MIN * 2.0 ** min(attempt_number - 2, 32))

@@ -18,13 +18,11 @@ from typing import TYPE_CHECKING, Self
 import grpc
 from google.protobuf.message import Message
 
-from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import _calls, _messages, argument_types, checks, results
+from rendezvous_raft.client import _calls, _messages, checks, results
 from rendezvous_raft.client._calls import Call, Routes
 from rendezvous_raft.client._messages import AnswerT, Method, ResultT, freshness
 from rendezvous_raft.client._policy import ANY, Retries, RetryPolicy
-from rendezvous_raft.client.argument_types import names_wrong_types
 from rendezvous_raft.client.arguments import (
     BranchSpec,
     CloseSpec,
@@ -34,7 +32,12 @@ from rendezvous_raft.client.arguments import (
     OnTimeout,
     Seconds,
 )
-from rendezvous_raft.client.checks import check_names, find_request, optional_seconds
+from rendezvous_raft.client.checks import (
+    check_names,
+    find_request,
+    names_wrong_types,
+    optional_seconds,
+)
 from rendezvous_raft.client.mistakes import Mistakes
 from rendezvous_raft.client.transport import (
     SyncTransport,
@@ -108,7 +111,8 @@ class Client:
         retry: RetryPolicy | None = None,
         strict_names: bool = False,
     ) -> None:
-        argument_types.check(Client.__init__, {"region": region, "retry": retry})
+        if not (isinstance(region, str) and region.isascii()) or retry is not None:
+            checks.blame(Client.__init__, {"region": region, "retry": retry})
         if hooks is not None and (isinstance(hooks, type) or not hasattr(hooks, "attempt_ended")):
             raise InvalidArgument.for_field("hooks", "must be an instance of Hooks")
         self.endpoints: tuple[str, ...] = parse_endpoints(endpoints)
@@ -282,8 +286,8 @@ class Client:
             call = Call(
                 _messages.REGISTER_BRANCH, draft, self._timeout_s(timeout, await_s), session
             )
-        except argument_types.MISTAKES as error:
-            argument_types.blame(Client.register_branch, locals(), error)
+        except checks.MISTAKES as error:
+            checks.blame(Client.register_branch, locals(), error)
             raise
         call.await_registration_s = await_s
         return self._call(call)
@@ -323,8 +327,8 @@ class Client:
             call = Call(
                 _messages.REGISTER_BRANCHES, draft, self._timeout_s(timeout, await_s), session
             )
-        except argument_types.MISTAKES as error:
-            argument_types.blame(Client.register_branches, locals(), error)
+        except checks.MISTAKES as error:
+            checks.blame(Client.register_branches, locals(), error)
             raise
         call.await_registration_s = await_s
         return self._call(call)
@@ -847,8 +851,8 @@ class Client:
                 observe_only=observe_only,
                 shard=shard,
             )
-        except argument_types.MISTAKES as error:
-            argument_types.blame(Client.subscribe, locals(), error)
+        except checks.MISTAKES as error:
+            checks.blame(Client.subscribe, locals(), error)
             raise
         with closing(self._stream(_messages.SUBSCRIBE, request)) as answers:
             for succeeded, events in answers:
@@ -898,8 +902,8 @@ class Client:
                 open_only=open_only,
                 **freshness(session, min_revision, consistency),
             )
-        except argument_types.MISTAKES as error:
-            argument_types.blame(Client.watch_request, locals(), error)
+        except checks.MISTAKES as error:
+            checks.blame(Client.watch_request, locals(), error)
             raise
         if await_s is not None:
             _messages.set_duration(request, "await_registration", await_s)
@@ -916,8 +920,10 @@ class Client:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        request = admin.GetClusterStatusRequest()
-        return self._call(Call(_messages.CLUSTER_STATUS, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.GetClusterStatusRequest()
+        return self._call(Call(_admin.CLUSTER_STATUS, request, self._timeout_s(timeout)))
 
     @names_wrong_types
     def digest(
@@ -933,11 +939,13 @@ class Client:
         Raises:
             WrongCluster: The node belongs to another cluster.
         """
-        request = admin.GetDigestRequest(
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.GetDigestRequest(
             min_revision=checks.check_revision("min_revision", min_revision),
             cluster_identity=checks.identity_number(cluster_identity),
         )
-        return self._call(Call(_messages.DIGEST, request, self._timeout_s(timeout)))
+        return self._call(Call(_admin.DIGEST, request, self._timeout_s(timeout)))
 
     def take_snapshot(self, *, timeout: Seconds | None = None) -> results.SnapshotResult:
         """Makes one node write a snapshot of its state and drop the older part of its log.
@@ -948,8 +956,10 @@ class Client:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        request = admin.TakeSnapshotRequest()
-        return self._call(Call(_messages.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.TakeSnapshotRequest()
+        return self._call(Call(_admin.TAKE_SNAPSHOT, request, self._timeout_s(timeout)))
 
     def save_snapshot(self, *, local: bool = False) -> Generator[results.SnapshotPart]:
         """Yields a backup of the cluster: one file with its whole state, in parts.
@@ -964,9 +974,11 @@ class Client:
         Raises:
             RendezvousError: The transfer ended. Start again with an empty file.
         """
-        argument_types.check(Client.save_snapshot, {"local": local})
-        request = admin.SaveSnapshotRequest(local=local)
-        with closing(self._stream(_messages.SAVE_SNAPSHOT, request)) as parts:
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        checks.blame(Client.save_snapshot, {"local": local})
+        request = _admin.pb.SaveSnapshotRequest(local=local)
+        with closing(self._stream(_admin.SAVE_SNAPSHOT, request)) as parts:
             for succeeded, part in parts:
                 succeeded()
                 yield part
@@ -985,8 +997,10 @@ class Client:
         Raises:
             OutcomeUnknown: The other node was asked to take over, and has not done so in time.
         """
-        request = admin.TransferLeadershipRequest(target=target)
-        return self._call(Call(_messages.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.TransferLeadershipRequest(target=target)
+        return self._call(Call(_admin.TRANSFER_LEADERSHIP, request, self._timeout_s(timeout)))
 
     @names_wrong_types
     def init_cluster(
@@ -1008,8 +1022,10 @@ class Client:
             OutcomeUnknown: The members did not agree in time. One of them may have founded the
                 cluster.
         """
-        request = admin.InitClusterRequest(without=check_names("without", without))
-        return self._call(Call(_messages.INIT_CLUSTER, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.InitClusterRequest(without=check_names("without", without))
+        return self._call(Call(_admin.INIT_CLUSTER, request, self._timeout_s(timeout)))
 
     @names_wrong_types
     def add_member(self, member: MemberSpec, *, timeout: Seconds | None = None) -> None:
@@ -1026,7 +1042,9 @@ class Client:
         Raises:
             AlreadyExists: Another member has this name.
         """
-        request = admin.AddMemberRequest(
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.AddMemberRequest(
             name=member.name,
             region=member.region,
             raft_address=member.raft_address,
@@ -1034,7 +1052,7 @@ class Client:
             http_address=member.http_address,
             non_voter=member.non_voter,
         )
-        self._call(Call(_messages.ADD_MEMBER, request, self._timeout_s(timeout)))
+        self._call(Call(_admin.ADD_MEMBER, request, self._timeout_s(timeout)))
 
     @names_wrong_types
     def remove_member(self, name: str, *, timeout: Seconds | None = None) -> None:
@@ -1051,8 +1069,10 @@ class Client:
             NotFound: There is no such member; it may have been removed already.
             Unavailable: The cluster would lose its majority. Nothing was changed.
         """
-        request = admin.RemoveMemberRequest(name=name)
-        self._call(Call(_messages.REMOVE_MEMBER, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.RemoveMemberRequest(name=name)
+        self._call(Call(_admin.REMOVE_MEMBER, request, self._timeout_s(timeout)))
 
     def list_services(self, *, timeout: Seconds | None = None) -> dict[str, tuple[str, ...]]:
         """Returns the services that monitors have announced, each with its regions, sorted.
@@ -1060,15 +1080,17 @@ class Client:
         Args:
             timeout: Timeout of the call for each 1,000 names. None: the client's.
         """
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
         services: dict[str, tuple[str, ...]] = {}
-        request = admin.ListServicesRequest()
+        request = _admin.pb.ListServicesRequest()
         while True:
-            page = self._call(Call(_messages.LIST_SERVICES, request, self._timeout_s(timeout)))
+            page = self._call(Call(_admin.LIST_SERVICES, request, self._timeout_s(timeout)))
             for name in page.names:
                 services[name.service] = (*services.get(name.service, ()), name.region)
             if not page.more:
                 return services
-            request = admin.ListServicesRequest(after=page.names[-1])
+            request = _admin.pb.ListServicesRequest(after=page.names[-1])
 
     @names_wrong_types
     def forget_service(
@@ -1083,8 +1105,10 @@ class Client:
             region: Only this region. Empty: all regions.
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        request = admin.ForgetServiceRequest(service=service, region=region)
-        return self._call(Call(_messages.FORGET_SERVICE, request, self._timeout_s(timeout)))
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
+
+        request = _admin.pb.ForgetServiceRequest(service=service, region=region)
+        return self._call(Call(_admin.FORGET_SERVICE, request, self._timeout_s(timeout)))
 
     def shard_map(self, *, timeout: Seconds | None = None) -> ShardMap:
         """Asks a node of any shard for its map, and returns the newest that the client has seen.
@@ -1094,12 +1118,13 @@ class Client:
         Args:
             timeout: Timeout of the call with all its retries. None: the client's.
         """
+        from rendezvous_raft.client import _admin  # noqa: PLC0415
         from rendezvous_raft.protocol.shard_map import ShardMap  # noqa: PLC0415 - rarely needed
 
         router = self._routes.sharded()
-        request, timeout_s = admin.GetShardMapRequest(), self._timeout_s(timeout)
+        request, timeout_s = _admin.pb.GetShardMapRequest(), self._timeout_s(timeout)
         try:
-            answer = self._call(Call(_messages.SHARD_MAP, request, timeout_s, shard=ANY))
+            answer = self._call(Call(_admin.SHARD_MAP, request, timeout_s, shard=ANY))
         except InternalError as error:
             if not error.definite:  # else the node is too old to know the call, or shards
                 raise

@@ -8,20 +8,15 @@ takes bytes for a string, and None for most fields.
 
 from __future__ import annotations
 
-import inspect
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import cast
 
 from rendezvous_raft.client._policy import RetryPolicy
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec, MemberSpec
 from rendezvous_raft.client.results import ScopeDescription
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.types import Consistency, Status
-
-MISTAKES = (TypeError, ValueError, AttributeError, KeyError)
-"""What an argument of a wrong type causes."""
 
 _RECORDS: dict[str, type] = {
     kind.__name__: kind
@@ -36,7 +31,6 @@ _CLASSES: dict[str, type | tuple[type, ...]] = {
     "Consistency": Consistency,
     "Status": Status,
 }
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 
 def check(function: Callable[..., object], arguments: Mapping[str, object]) -> None:
@@ -54,31 +48,6 @@ def blame(
         check(function, arguments)
         for fault in _faults_among(function, arguments, is_strict=True):
             raise fault from None
-
-
-def names_wrong_types(method: FunctionT) -> FunctionT:
-    """Applies `blame` to the errors of a method, which may be asynchronous."""
-
-    def explain(error: Exception, values: tuple[object, ...], named: dict[str, object]) -> None:
-        if error.__traceback__ and error.__traceback__.tb_next:  # else the signature does not fit
-            blame(method, inspect.signature(method).bind(*values, **named).arguments, error)
-
-    def call(*values: object, **named: object) -> object:
-        try:
-            return method(*values, **named)
-        except MISTAKES as error:
-            explain(error, values, named)
-            raise
-
-    async def call_async(*values: object, **named: object) -> object:
-        try:
-            return await method(*values, **named)
-        except MISTAKES as error:
-            explain(error, values, named)
-            raise
-
-    wrapper = call_async if inspect.iscoroutinefunction(method) else call
-    return cast("FunctionT", wraps(method)(wrapper))
 
 
 def _faults_among(

@@ -6,8 +6,11 @@ It loads neither gRPC nor protobuf.
 from __future__ import annotations
 
 import datetime as dt
+import inspect
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import wraps
+from typing import Any, TypeVar, cast
 
 from rendezvous_raft.client.arguments import Seconds
 from rendezvous_raft.context import (
@@ -19,6 +22,9 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.errors import InvalidArgument
 
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+MISTAKES = (TypeError, ValueError, AttributeError, KeyError)
+"""What an argument of a wrong type causes."""
 SECONDS_MAX = 1_000_000_000
 """Longest duration that a caller may give, about 30 years. gRPC computes deadlines as nanoseconds
 since 1970 in 64 bits; a longer duration overflows and looks like a deadline in the past."""
@@ -190,3 +196,40 @@ def wait_margin_s(wait_s: float) -> float:
     The margin lets the node report the timeout of a wait as a result.
     """
     return min(WAIT_MARGIN_S_MAX, max(WAIT_MARGIN_S_MIN, wait_s / 10))
+
+
+def blame(
+    function: Callable[..., object], arguments: Mapping[str, object], error: Exception | None = None
+) -> None:
+    """Raises `InvalidArgument` for an argument that cannot work, or that explains the error."""
+    from rendezvous_raft.client import argument_types  # noqa: PLC0415 - only for mistakes
+
+    if error is None:
+        argument_types.check(function, arguments)
+    else:
+        argument_types.blame(function, arguments, error)
+
+
+def names_wrong_types(method: FunctionT) -> FunctionT:
+    """Applies `blame` to the errors of a method, which may be asynchronous."""
+
+    def explain(error: Exception, values: tuple[object, ...], named: dict[str, object]) -> None:
+        if error.__traceback__ and error.__traceback__.tb_next:  # else the signature does not fit
+            blame(method, inspect.signature(method).bind(*values, **named).arguments, error)
+
+    def call(*values: object, **named: object) -> object:
+        try:
+            return method(*values, **named)
+        except MISTAKES as error:
+            explain(error, values, named)
+            raise
+
+    async def call_async(*values: object, **named: object) -> object:
+        try:
+            return await method(*values, **named)
+        except MISTAKES as error:
+            explain(error, values, named)
+            raise
+
+    wrapper = call_async if inspect.iscoroutinefunction(method) else call
+    return cast("FunctionT", wraps(method)(wrapper))

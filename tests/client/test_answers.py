@@ -9,7 +9,7 @@ import pytest
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as admin
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import _messages, results
+from rendezvous_raft.client import _admin, _messages, results
 from rendezvous_raft.errors import InternalError
 from rendezvous_raft.types import BranchKind, Status, WaitOutcome
 
@@ -119,8 +119,8 @@ def test_unknown_values_are_faults() -> None:
 
 def test_a_role_that_is_not_known_is_none() -> None:
     answer = admin.GetClusterStatusResponse(members=[admin.Member(name="n2")])
-    assert _messages.CLUSTER_STATUS.convert(answer).role is None
-    assert _messages.CLUSTER_STATUS.convert(answer).members[0].role is None
+    assert _admin.CLUSTER_STATUS.convert(answer).role is None
+    assert _admin.CLUSTER_STATUS.convert(answer).members[0].role is None
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_a_bare_event_of_an_older_node_is_understood() -> None:
 def test_the_status_of_an_older_node_decides_whether_it_is_ready(
     fields: dict, failed: tuple
 ) -> None:
-    status = _messages.CLUSTER_STATUS.convert(admin.GetClusterStatusResponse(**fields))
+    status = _admin.CLUSTER_STATUS.convert(admin.GetClusterStatusResponse(**fields))
     assert (status.ready, status.failed_checks) == (not failed, failed)
 
 

@@ -1,0 +1,82 @@
+"""The methods of AdminService. Applications rarely call them, so a client loads them on demand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2
+from rendezvous_raft.client import results
+from rendezvous_raft.client._messages import (
+    ENUMS,
+    AnswerT,
+    Members,
+    Method,
+    ResultT,
+    as_result,
+    result_of,
+)
+from rendezvous_raft.client._policy import CallKind
+from rendezvous_raft.types import Role, Standing
+
+pb = admin_service_pb2
+_APPLY_LAG_MAX = 10_000
+"""Committed entries that a healthy node of release 294f089 may still have to apply."""
+
+ENUMS[Role] = Members(Role, pb.Role, "ROLE")
+ENUMS[Standing] = Members(Standing, pb.Standing, "STANDING")
+
+
+def cluster(answer: pb.GetClusterStatusResponse) -> results.ClusterDescription:
+    """Converts the answer of GetClusterStatus."""
+    found, failed = result_of(results.ClusterDescription, answer), _failed_checks(answer)
+    return replace(found, ready=not failed, failed_checks=failed)
+
+
+def _failed_checks(answer: pb.GetClusterStatusResponse) -> tuple[str, ...]:
+    """Returns why a node is not ready.
+
+    A node of release 294f089 reports neither readiness nor failed checks, so its status decides.
+    """
+    if answer.ready or answer.failed_checks:
+        return tuple(answer.failed_checks)
+    if answer.not_member:
+        return ("raft: not a member of the cluster",)
+    if not answer.leader:
+        return ("raft: no leader",)
+    lag = answer.commit_index - answer.applied_index
+    return (f"raft: {lag} committed entries behind",) if lag > _APPLY_LAG_MAX else ()
+
+
+def _method(
+    name: str,
+    answer: type[AnswerT],
+    convert: Callable[[AnswerT], ResultT],
+    kind: CallKind = CallKind.NON_IDEMPOTENT,
+) -> Method[AnswerT, ResultT]:
+    return Method("AdminService", name, answer, convert, kind)
+
+
+CLUSTER_STATUS = _method("GetClusterStatus", pb.GetClusterStatusResponse, cluster, CallKind.READ)
+DIGEST = _method("GetDigest", pb.GetDigestResponse, as_result(results.DigestResult), CallKind.READ)
+TAKE_SNAPSHOT = _method("TakeSnapshot", pb.TakeSnapshotResponse, as_result(results.SnapshotResult))
+SAVE_SNAPSHOT = _method(
+    "SaveSnapshot", pb.SaveSnapshotResponse, as_result(results.SnapshotPart), CallKind.READ
+)
+TRANSFER_LEADERSHIP = _method(
+    "TransferLeadership", pb.TransferLeadershipResponse, lambda answer: answer.target
+)
+INIT_CLUSTER = _method("InitCluster", pb.InitClusterResponse, as_result(results.InitClusterResult))
+LIST_SERVICES = _method("ListServices", pb.ListServicesResponse, lambda page: page, CallKind.READ)
+SHARD_MAP = _method("GetShardMap", pb.GetShardMapResponse, lambda answer: answer, CallKind.READ)
+BRANCH_USES = _method(
+    "CountBranchUses", pb.CountBranchUsesResponse, lambda answer: answer, CallKind.READ
+)
+CONSOLE_VIEW = _method(
+    "GetConsoleView", pb.GetConsoleViewResponse, lambda answer: answer, CallKind.READ
+)
+FORGET_SERVICE = _method(
+    "ForgetService", pb.ForgetServiceResponse, lambda answer: tuple(answer.regions)
+)
+ADD_MEMBER = _method("AddMember", pb.AddMemberResponse, lambda _: None)
+REMOVE_MEMBER = _method("RemoveMember", pb.RemoveMemberResponse, lambda _: None)
