@@ -80,6 +80,8 @@ class Link(ABC):
     is_async = False
     is_preparing = False
     """Whether a statement of the application follows ours."""
+    returns_rows = True
+    """False: the call only prepares a query, and a later call is the read that counts."""
     has_own_errors = True
     """Whether `run` raises errors of the classes that the application expects."""
 

@@ -68,7 +68,10 @@ class Lookout:
             await prepared.catch_up(current_session(), is_async=is_async)
         if reader.is_standalone and await self._aside.would_fix_snapshot():
             await self._wait_apart(rules)
-        await reader.wait(rules, self.source(snapshot, hold=self._hold), is_async=is_async)
+        source = self.source(snapshot, hold=self._hold)
+        is_final = self._link.returns_rows or snapshot is not None
+        decides = is_final or any(rule.on_timeout == "raise" for rule in rules)
+        await reader.wait(rules, source, is_async=is_async, decides=decides)
 
     async def look_ahead(self, rules: Sequence[Rule], session: Session) -> None:
         """Looks once, without waiting, for the later reads of a pipeline, which cannot look."""

@@ -182,7 +182,8 @@ async def _prepare(
         if statement.only_step is Step.CHANGE and connection.is_in_transaction():
             owner.tracked(AsyncpgLink(connection)).state.note_snapshot()
         return await send()
-    return await _call(owner, connection, replace(statement, calls=frozenset()), send)
+    statement = replace(statement, calls=frozenset())
+    return await _call(owner, connection, statement, send, returns_rows=False)
 
 
 async def _execute_prepared(
@@ -202,10 +203,18 @@ def _iterate(owner: SqlInstrumentor, original: Hook, cursor: Any) -> Any:
     return original(cursor) if has_begun else _execute_prepared(owner, original, cursor)
 
 
-async def _call(owner: SqlInstrumentor, connection: Any, statement: Any, send: Hook) -> Any:
+async def _call(
+    owner: SqlInstrumentor,
+    connection: Any,
+    statement: Any,
+    send: Hook,
+    *,
+    returns_rows: bool = True,
+) -> Any:
     if not isinstance(statement, str | Statement) or connection.is_closed():
         return await send()
     link = AsyncpgLink(connection)
+    link.returns_rows = returns_rows
     tracked = owner.tracked(link)
     if tracked.lock.locked():
         if tracked.is_in_call:  # the driver calls itself, or refuses a second task itself
