@@ -658,7 +658,10 @@ def test_opentelemetry_sees_the_statements_of_the_application(rig, order):
 @using(["postgresql+psycopg", "mysql+pymysql"])
 def test_alembic_does_not_drop_the_table_of_markers(rig):
     def dropped():
-        context = MigrationContext.configure(rig.connect().raw)
+        # Without our plugin, as in the versions of Alembic that load none.
+        plugins = ["alembic.autogenerate.*", "~alembic.autogenerate.rendezvous"]
+        options = {"autogenerate_plugins": plugins}
+        context = MigrationContext.configure(rig.connect().raw, opts=options)
         changes = compare_metadata(context, sqlalchemy.MetaData())
         return {change[1].name for change in changes if change[0] == "remove_table"}
 
