@@ -9,7 +9,7 @@ from rendezvous_raft.context import DropHook, serving
 from rendezvous_raft.propagation.calls import IN_REQUEST, Admission, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.drops import counting_drops
-from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
+from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -79,12 +79,13 @@ class ContextMiddleware:
                 await call.hold.wait_async()
             if message["type"] == "http.response.start":
                 own = list(message.get("headers", ()))
-                headers = call.http_headers(
+                headers = http_headers(
+                    call,
                     is_secure=scope.get("scheme") == "https",
                     method=scope.get("method", "GET"),
                     own=((name.decode("latin-1"), v.decode("latin-1")) for name, v in own),
                 )
-                new = [(name.encode(), v.encode()) for name, v in headers.items()]
+                new = [(name.encode(), v.encode()) for name, v in headers]
                 message = {**message, "headers": [*own, *new]}
             await send(message)
 

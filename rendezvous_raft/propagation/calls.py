@@ -27,7 +27,6 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
-from rendezvous_raft.propagation.edge import room_beside, size_of
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
@@ -274,30 +273,20 @@ class IncomingCall:
                 self._cookies = self._cookie.with_tokens(cookies, tokens)
             self._cookie.receive(self._cookies, self.session)
 
-    def http_headers(
-        self, *, is_secure: bool, method: str = "POST", own: Iterable[tuple[str, str]] = ()
-    ) -> dict[str, str]:
-        """Returns `response_headers`, or the cookie and the token if a user's request has written.
-
-        Args:
-            is_secure: Whether the request came with HTTPS.
-            method: Its method.
-            own: The headers that the application has given the response.
-        """
+    def cookie_headers(
+        self, *, is_secure: bool, method: str, own: Iterable[tuple[str, str]]
+    ) -> list[tuple[str, str]]:
+        """Returns the cookie and the token if a user's request has written. See `http_headers`."""
         session = self.session
         if self._cookie is None or session is None or not session.has_writes:
-            headers = self.response_headers()
-            if headers and size_of(headers.items()) > room_beside(own):
-                report_drop("http", "the headers of the response leave too little room")
-                return dict.fromkeys(headers, "cut")  # An unreadable context reports the loss.
-            return headers
+            return []
         is_finished, context = session.is_private, session.context_for_cookie()
         if not context.fits:
             context = _fitting(session, session.context)
         cookie = self._cookie.extend(
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
-        return self._cookie.headers(cookie, method, own, has_token=self._has_token)
+        return list(self._cookie.headers(cookie, method, own, has_token=self._has_token).items())
 
     def response_headers(self) -> dict[str, str]:
         """Returns the header for the response if there is something that the caller does not know.

@@ -14,6 +14,8 @@ from ipaddress import ip_address
 from typing import Literal
 
 from rendezvous_raft.context import RendezvousContext
+from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.drops import report_drop
 
 Callers = Literal["anybody", "private", "nobody"]
 """Whose contexts count, from the widest choice to the narrowest."""
@@ -54,6 +56,29 @@ def has_impossible_marker(context: RendezvousContext) -> bool:
     lineage = context.lineage
     markers = (*lineage.markers, *lineage.earlier) if lineage else ()
     return not all(_ends_with_ulid(branch_id) for branch_id, _ in markers)
+
+
+def http_headers(
+    call: IncomingCall,
+    *,
+    is_secure: bool,
+    method: str = "POST",
+    own: Iterable[tuple[str, str]] = (),
+) -> list[tuple[str, str]]:
+    """Returns our headers for a response: the context for a service, or the cookie for a user.
+
+    Args:
+        call: The HTTP request.
+        is_secure: Whether the request came with HTTPS.
+        method: The method of the request.
+        own: The headers that the application has given the response.
+    """
+    if not (headers := call.response_headers()):
+        return call.cookie_headers(is_secure=is_secure, method=method, own=own)
+    if size_of(headers.items()) > room_beside(own):
+        report_drop("http", "the headers of the response leave too little room")
+        return [(name, "cut") for name in headers]  # An unreadable context reports the loss.
+    return list(headers.items())
 
 
 def room_beside(own: Iterable[tuple[str, str]]) -> int:

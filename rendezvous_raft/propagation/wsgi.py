@@ -24,7 +24,7 @@ from rendezvous_raft.propagation.calls import (
     RequestStarter,
 )
 from rendezvous_raft.propagation.drops import counting_drops
-from rendezvous_raft.propagation.edge import ADDRESS_HEADERS
+from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized
@@ -87,12 +87,13 @@ class ContextMiddleware:
         def start_with_context(
             status: str, headers: list[tuple[str, str]], *exc_info: Any
         ) -> Callable[[bytes], object]:
-            new = call.http_headers(
+            new = http_headers(
+                call,
                 is_secure=environ.get("wsgi.url_scheme") == "https",
                 method=environ.get("REQUEST_METHOD", "GET"),
                 own=headers,
             )
-            write = start_response(status, [*headers, *new.items()], *exc_info)
+            write = start_response(status, [*headers, *new], *exc_info)
             return write if call.hold is None else partial(_write_later, call.hold, write)
 
         if call.session is not None:

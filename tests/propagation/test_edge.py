@@ -10,6 +10,7 @@ from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.receive import Reception
 from rendezvous_raft.propagation import asgi, cookie, wsgi
 from rendezvous_raft.propagation.calls import IncomingCall, learn
+from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol.ids import IdFactory
 
 JAR = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=60)
@@ -64,7 +65,7 @@ def write(own_bytes, headers=(), **given):
     for service in ("orders", "cache"):
         call.session.name_marker(IdFactory().branch_id(service), "p.1.2.3", is_registered=False)
     own = iter([("link", "x" * own_bytes)])
-    return call.session.request_id, call.http_headers(is_secure=True, method="GET", own=own)
+    return call.session.request_id, http_headers(call, is_secure=True, method="GET", own=own)
 
 
 @pytest.mark.parametrize("carrier", ["cookies", "tokens"])
@@ -74,14 +75,15 @@ def test_our_headers_fit_beside_those_of_the_application(carrier):
         for _ in range(10):
             value = header if carrier == "cookies" else header.partition("=")[2]
             request_id, added = write(own_bytes, **{carrier: value})
-            size = own_bytes + sum(len(name) + len(text) + 4 for name, text in added.items())
+            size = own_bytes + sum(len(name) + len(text) + 4 for name, text in added)
             assert size + 256 < (4_096 if own_bytes < 4_096 else 8_192)
+            added = dict(reversed(added))  # the first of each name
             header = added.get("set-cookie") or f"rendezvous={added['rendezvous-token']}"
             header = header.partition(";")[0]
             JAR.receive(header, following := Session.private("next"))
             assert following.earlier.sessions[0].request_id == request_id
         assert following.earlier.is_cut
-    assert write(3_800)[1] == {}
+    assert write(3_800)[1] == []
 
 
 def test_a_caller_learns_that_the_response_had_no_room():

@@ -17,6 +17,7 @@ from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.cookie import BrowserCookie
+from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.tracking.writes import ledger
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -44,7 +45,7 @@ def post(writer):
     """Writes in a request. Returns its cookie, and a message that it has sent."""
     with called() as call:
         writer.execute(INSERT)
-        return call.http_headers(is_secure=False)["set-cookie"].partition(";")[0], context_headers()
+        return http_headers(call, is_secure=False)[0][1].partition(";")[0], context_headers()
 
 
 @pytest.mark.parametrize("standalone", [True, False])

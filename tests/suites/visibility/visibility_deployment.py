@@ -21,6 +21,7 @@ from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument import arrivals
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.propagation import calls, cookie
+from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.tracking import needs, outages, reads, registrar, writes
@@ -228,7 +229,8 @@ class Deployment(World):
 
     def cookie_of(self, work):
         with self.within(work):
-            return work.call.http_headers(is_secure=False).get("set-cookie", "").partition(";")[0]
+            headers = http_headers(work.call, is_secure=False)
+        return "; ".join(text.partition(";")[0] for name, text in headers if name == "set-cookie")
 
     def send(self, work):
         with self.within(work):
