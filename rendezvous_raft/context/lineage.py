@@ -7,6 +7,7 @@ They are further fields of format 1, which released SDKs ignore:
 | `m` | the markers of the request: `origin!id!id,origin!id`. It may be empty |
 | `u` | how the ids of the request's other writes begin, which only a cluster knows |
 | `e` | markers of a browser's earlier requests, in the form of `m` |
+| `b` | those earlier requests with their branches, for holds: `request!id!id,request` |
 | `x` | markers that those in `m` have replaced, so that a caller can drop them |
 | `o` | present if markers may be uncommitted. It lists those that the sender keeps open |
 """
@@ -52,6 +53,9 @@ class Lineage:
     uncommitted: tuple[str, ...] | None = None
     """The markers of transactions that the sender, or a caller that waits for it, has open. Empty:
     somebody else may have one open. None: the sender knows of no open transaction."""
+    earlier_requests: tuple[str, ...] = ()
+    """`request!id!id` for each request of a cookie, because a node finds branches only by their
+    request. `CUT_OFF`: `earlier` lacks markers. `UNREPORTED`: only this list is incomplete."""
 
     def encode(self, room: int) -> str:
         """Returns the fields, each after a `;`, in at most so many characters.
@@ -62,6 +66,12 @@ class Lineage:
             return text
         uncommitted = self.uncommitted and self.uncommitted[-UNCOMMITTED_MAX:]
         own = Lineage(self.markers, self.unnamed, uncommitted=uncommitted)
+        if self.earlier or self.earlier_requests:
+            sign = CUT_OFF if CUT_OFF in self.earlier_requests else UNREPORTED
+            text = _text(replace(own, earlier=self.earlier, earlier_requests=(sign,)))
+            if len(text) <= room:
+                return text
+            own = replace(own, earlier_requests=(CUT_OFF,))
         if (left := room - len(_text(own))) >= 0:
             return _text(replace(own, earlier=_newest(self.earlier, left - len(";e="))))
         cut = replace(own, markers=(), unnamed=tuple(dict.fromkeys((*self.unnamed, CUT_OFF))))
@@ -87,6 +97,7 @@ class Lineage:
                 _markers(fields["e"]) if "e" in fields else (),
                 _ids(fields["x"]) if "x" in fields else (),
                 _ids(fields["o"]) if "o" in fields else None,
+                _requests(fields["b"]) if "b" in fields else (),
             )
         except ValueError:
             return cls(unnamed=(ANY_SERVICE,))
@@ -101,6 +112,9 @@ class Lineage:
             tuple(dict.fromkeys(prefix for one in lineages for prefix in one.unnamed)),
             tuple(dict.fromkeys(marker for one in lineages for marker in one.earlier)),
             uncommitted=tuple(dict.fromkeys(chain(*lists))) if lists else None,
+            earlier_requests=tuple(
+                dict.fromkeys(request for one in lineages for request in one.earlier_requests)
+            ),
         )
 
 
@@ -110,6 +124,8 @@ def _text(lineage: Lineage) -> str:
         text += ";u=" + ",".join(lineage.unnamed)
     if lineage.earlier:
         text += f";e={_list(lineage.earlier)}"
+    if lineage.earlier_requests:
+        text += ";b=" + ",".join(lineage.earlier_requests)
     if lineage.replaced:
         text += ";x=" + ",".join(lineage.replaced)
     if lineage.uncommitted is not None:
@@ -158,6 +174,14 @@ def _markers(text: str) -> tuple[Marker, ...]:
             raise ValueError("not a list of markers")
         markers += zip(branch_ids, repeat(_unquoted(origin)))
     return tuple(markers)
+
+
+def _requests(text: str) -> tuple[str, ...]:
+    requests = tuple(text.split(",")) if text else ()
+    for request in requests:
+        if request not in (CUT_OFF, UNREPORTED) and not all(map(_is_id, request.split("!"))):
+            raise ValueError("not a list of requests")
+    return requests
 
 
 def _ids(text: str, *others: str) -> tuple[str, ...]:

@@ -54,7 +54,11 @@ class EarlierRequests:
     awaited: set[tuple[Session, str, str]] = dataclasses.field(default_factory=set)
     """The waits that have failed and are not repeated, by request, service and server."""
     is_cut: bool = False
-    """Whether a cookie had no room for another recent request."""
+    """Whether a cookie lacks writes: it had no room, or a parallel response has overwritten it."""
+    is_cut_recently: bool = False
+    """Whether those writes are so recent that their jobs still count."""
+    passed_on: tuple[str, ...] | None = None
+    """The caller's `Lineage.earlier_requests`. None: the cookie has arrived at this service."""
 
 
 class _Progress:
@@ -158,10 +162,17 @@ class Session:
         progress.cluster_identity = context.cluster_identity
         progress.registrations = dict.fromkeys(context.unacknowledged, 1)
         self._learn_markers(context)
-        if context.lineage and context.lineage.earlier:
+        if context.lineage and (context.lineage.earlier or context.lineage.earlier_requests):
             lineage = Lineage(context.lineage.earlier, uncommitted=context.lineage.uncommitted)
             cookie = RendezvousContext(self.request_id, lineage=lineage)
-            self.follow([Session.finished(cookie)], patience_s=EARLIER_PATIENCE_S)
+            requests = context.lineage.earlier_requests
+            progress.earlier = EarlierRequests(
+                (Session.finished(cookie),),
+                EARLIER_PATIENCE_S,
+                is_cut=CUT_OFF in requests,
+                passed_on=requests,
+            )
+            progress.changes += 1
 
     @classmethod
     def called(cls, context: RendezvousContext) -> Session:
@@ -533,8 +544,11 @@ class Session:
 
     def follow(self, sessions: Iterable[Session], *, patience_s: float | None = None) -> None:
         """Sets the requests that this one follows. See `EarlierRequests`."""
-        sessions = tuple(sessions)
-        self._progress.earlier = EarlierRequests(sessions, patience_s) if sessions else None
+        sessions, progress = tuple(sessions), self._progress
+        if progress.earlier is not None and patience_s is not None:  # A cookie stays as cut.
+            progress.earlier = replace(progress.earlier, sessions=sessions, patience_s=patience_s)
+        else:
+            progress.earlier = EarlierRequests(sessions, patience_s) if sessions else None
         self.note_change()
 
     def forget_revision(self) -> None:
@@ -680,8 +694,10 @@ class Session:
         """Returns None where readers would conclude the same from the other fields."""
         progress = self._progress
         earlier: list[Marker] = []
+        requests: tuple[str, ...] = ()
         others_open = progress.others_open
         if progress.earlier is not None and progress.earlier.patience_s is not None:
+            requests = self._list_requests(progress.earlier)
             for one in reversed(progress.earlier.sessions):
                 earlier += one.markers.items()
                 others_open |= one.others_open
@@ -690,13 +706,30 @@ class Session:
         is_hidden = UNREPORTED in progress.unnamed or (
             has_no_sign and ANY_SERVICE in progress.unnamed
         )
-        if not (progress.markers or earlier or has_only_read or is_hidden):
+        if not (progress.markers or earlier or requests or has_only_read or is_hidden):
             return None
         markers = tuple(progress.markers.items())
         uncommitted = (*self.callers_open, *progress.open) if progress.open or others_open else None
         return Lineage(
-            markers, tuple(progress.unnamed), tuple(earlier), progress.replaced, uncommitted
+            markers,
+            tuple(progress.unnamed),
+            tuple(earlier),
+            progress.replaced,
+            uncommitted,
+            requests,
         )
+
+    @staticmethod
+    def _list_requests(earlier: EarlierRequests) -> tuple[str, ...]:
+        """Returns `Lineage.earlier_requests`."""
+        if earlier.passed_on is not None:
+            return earlier.passed_on
+        requests = [
+            "!".join((one.request_id, *(one.markers | dict.fromkeys(one.unacknowledged))))
+            for one in earlier.sessions
+            if not one.is_blank
+        ]
+        return (*requests, CUT_OFF) if earlier.is_cut else tuple(requests)
 
     def _learn_markers(self, context: RendezvousContext) -> None:
         progress, lineage = self._progress, context.lineage

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.checks import check_seconds, check_timeout
-from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.context import RendezvousContext, Session, current_session
+from rendezvous_raft.context.lineage import CUT_OFF, UNREPORTED
+from rendezvous_raft.context.session import EarlierRequests
 from rendezvous_raft.errors import InvalidArgument, RendezvousError
 from rendezvous_raft.instrument import cluster
 from rendezvous_raft.system import clock
@@ -31,6 +33,7 @@ TIMEOUT_S = 5.0
 NEEDS_CLUSTER = cluster.NEEDS_CLUSTER.format("only monitors see the replicas of all regions")
 NO_REQUEST = "hold() was called outside of a request. In a thread, use bind_context"
 UNCOMMITTED = "its own transaction is still open. Commit before the response, the call or hold()"
+_INCOMPLETE = "the cookie or the context does not name all recent requests of the user"
 
 
 def hold(timeout: float = TIMEOUT_S) -> bool:
@@ -156,8 +159,27 @@ class Hold:
         if not session.is_blank:
             await closes.wait(session, named - uncommitted, selects, deadline_s - clock.monotonic())
         # A page that follows a redirect may announce what the request before it has written.
-        for one in session.earlier.sessions if session.earlier and not self._is_response else ():
-            if one.request_id != session.request_id:
+        if (earlier := session.earlier) is not None and not self._is_response:
+            for one in _requests_in(earlier, session.request_id):
                 named = {*one.markers, *one.unacknowledged}
                 await closes.wait(one, named, selects, deadline_s - clock.monotonic())
+            if earlier.is_cut or UNREPORTED in (earlier.passed_on or ()):
+                return _INCOMPLETE
         return UNCOMMITTED if uncommitted else ""
+
+
+def _requests_in(earlier: EarlierRequests, own_id: str) -> list[Session]:
+    """Returns the earlier requests under the ids by which a node knows their branches."""
+    if earlier.passed_on is None:
+        return [one for one in earlier.sessions if one.request_id != own_id]
+    requests = [one.split("!") for one in earlier.passed_on if one not in (CUT_OFF, UNREPORTED)]
+    listed = {branch_id for request in requests for branch_id in request}
+    # Older callers send only the markers. Monitors look up those that nobody has registered.
+    if others := [
+        one for cookie in earlier.sessions for one in cookie.markers if one not in listed
+    ]:
+        requests.append([own_id, *others])
+    return [
+        Session(RendezvousContext(request_id, unacknowledged=tuple(branch_ids)))
+        for request_id, *branch_ids in requests
+    ]

@@ -258,8 +258,8 @@ class Work:
             error = await self._wait_for(one, deadline_s, is_cookie=is_cookie, is_async=is_async)
             if error is not None:
                 return error, is_cookie
-        if earlier is not None and earlier.is_cut:
-            return VisibilityUnknown("the cookie had no room for all recent requests"), True
+        if earlier is not None and earlier.is_cut_recently:
+            return VisibilityUnknown("the cookie does not name all recent requests"), True
         return None
 
     async def _wait_for(

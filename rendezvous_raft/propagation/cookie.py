@@ -78,7 +78,7 @@ class BrowserCookie:
             patience_s=self.timeout_s,
         )
         if session.earlier is not None and cut_until_s > time():
-            session.earlier.is_cut = True
+            session.earlier.is_cut = session.earlier.is_cut_recently = True
             report_drop("cookie", "no room for all recent requests")
 
     def extend(
@@ -95,7 +95,9 @@ class BrowserCookie:
         replaced: tuple[str, ...] = ()
         if (lineage := context.lineage) is not None:
             replaced = lineage.replaced
-            context = replace(context, lineage=replace(lineage, earlier=(), replaced=()))
+            context = replace(
+                context, lineage=replace(lineage, earlier=(), earlier_requests=(), replaced=())
+            )
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
         older, cut_until_s = self._read(header)
         lines = [newest, *filter(None, (line.without(replaced) for line in older))]

@@ -71,3 +71,14 @@ def test_a_response_reports_only_a_cut_that_its_caller_has_not_made(answer, unna
     )
     call.session.learn(RendezvousContext.decode(f"1;r=r;{answer}"))
     assert RendezvousContext.from_headers(call.response_headers()).lineage.unnamed == unnamed
+
+
+def test_a_context_says_what_it_has_left_out_of_a_cookie():
+    markers = tuple((f"shop-{number}", "here") for number in range(5))
+    requests = tuple(f"r{number}!shop-{number}" for number in range(5))
+    lineage, seen = Lineage(earlier=markers, earlier_requests=requests), set()
+    for room in range(10, 120):
+        received = Lineage.decode(text := lineage.encode(room))
+        assert len(text) <= room
+        seen.add((received.earlier == markers, received.earlier_requests))
+    assert seen == {(True, requests), (True, ("?",)), (False, ("+",))}

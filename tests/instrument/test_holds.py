@@ -27,6 +27,7 @@ from rendezvous_raft import (
     AsyncClient,
     Client,
     InvalidArgument,
+    RendezvousContext,
     RequestNotFound,
     Unavailable,
     current_context,
@@ -208,7 +209,43 @@ async def test_a_task_holds_for_the_writes_of_its_sender(world):
         assert (await hold_async(30), world.open(), hold(-1)) == (True, 0, True)
 
 
-async def test_a_page_holds_for_the_writes_in_its_cookie(world):
+def in_called_service(work, *, hops=1, without=()):
+    """Runs a function with the context that arrives after some calls, but without some fields."""
+    if not hops:
+        return work()
+    fields = [one for one in current_context().encode().split(";") if one[0] not in without]
+    with use_context(RendezvousContext.decode(";".join(fields))):
+        return in_called_service(work, hops=hops - 1)
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_a_called_service_holds_for_registered_writes_of_the_cookie(has_marker, world):
+    receive(cookie=True, cookie_secret="s" * 16)
+    site = flask.Flask("keys")
+
+    @site.post("/")
+    def revoke():
+        current_context()  # as for a task, so the cluster gets the write under this request
+        if has_marker:
+            world.write()
+        else:
+            world.client.register_branch("keys", regions=["us"], monitored=True)
+            world.server.when_blocked(lambda: world.server.become_visible("keys"))
+        return flask.redirect("/", 303)
+
+    site.get("/")(lambda: in_called_service(lambda: [world.open(), hold(30), world.open()], hops=2))
+    assert site.test_client().post("/", follow_redirects=True).json == [1, True, 0]
+    assert world.counted() == {}
+
+
+@pytest.mark.parametrize("sign", "+?")
+def test_a_hold_behind_an_incomplete_cookie_is_counted(sign, world):
+    with use_context(RendezvousContext.decode(f"1;r=r1;m=;b={sign}")):
+        assert (in_called_service(hold), world.counted()) == (False, {"hold": 1})
+
+
+@pytest.mark.parametrize("way", [{"hops": 0}, {"hops": 2}, {"without": "b"}])
+async def test_a_page_holds_for_the_writes_in_its_cookie(way, world):
     """Nobody has registered the write, so the monitor of each region must look it up."""
     receive(cookie=True, cookie_secret="s" * 16)
     site = flask.Flask("keys")
@@ -222,7 +259,9 @@ async def test_a_page_holds_for_the_writes_in_its_cookie(world):
         return len((await operator.list_services()).get("keys", ())) == 2
 
     site.post("/", endpoint="revoke")(lambda: world.begin().committed() or flask.redirect("/", 303))
-    site.get("/", endpoint="announce")(lambda: [hold(30), sorted(found)])
+    site.get("/", endpoint="announce")(
+        lambda: [in_called_service(lambda: hold(30), **way), sorted(found)]
+    )
     async with asyncio.TaskGroup() as tasks:
         monitors = [tasks.create_task(watch(region)) for region in KEYS.regions]
         await until(are_announced, timeout_s=30)

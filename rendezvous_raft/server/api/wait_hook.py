@@ -81,6 +81,8 @@ class WaitHook:
         wait = _Wait(self._node, self._api, caller, query)
         await wait.for_request(context)
         await wait.for_earlier(context.lineage.earlier if context.lineage else ())
+        if context.lineage and CUT_OFF in context.lineage.earlier_requests:
+            raise _cannot_know("its context lacks writes of the user's earlier requests")
         return "visible"
 
 
