@@ -1,7 +1,7 @@
 """`rendezvous request wait`, and its `--explain`, which says why the wait is blocked.
 
 The explanation goes to standard error, so standard output only has the result of the wait. It is
-text for people, or one JSON value per line with `-o json` and `-o jsonl` (docs/commands.md).
+text for people, or one JSON value per line with `-o json` and `-o jsonl` (docs/scripting.md).
 """
 
 from __future__ import annotations
