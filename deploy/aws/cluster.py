@@ -24,6 +24,7 @@ from pydantic import (
 )
 
 from rendezvous_raft.admin.machines import TLS, member_settings, monitor_settings
+from rendezvous_raft.admin.watch_files import WatchFiles
 from rendezvous_raft.monitor.settings import WATCHES_MAX, WatchConfig
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.addresses import matching
@@ -349,14 +350,12 @@ class Cluster(SettingsTable):
         return "\n".join(lines) + "\n"
 
     def _monitor_settings(self, machine: Machine) -> str:
-        watches = machine.region.watches
-        assert watches is not None, "a region with monitors has watches"  # noqa: S101
         settings = monitor_settings(
             self.endpoints(machine.region),
             http_address=f"{machine.address}:{self.http_port}",
             identity=IDENTITY,
         )
-        return to_toml(settings) + "\n" + inputs.read_text(watches)
+        return to_toml({**settings, "watch": watch_files(machine).tables})
 
 
 def read_cluster(file: Path) -> Cluster:
@@ -380,6 +379,22 @@ def read_cluster(file: Path) -> Cluster:
         if region.watches:
             read_watches(region.watches)
     return cluster
+
+
+def watch_files(machine: Machine) -> WatchFiles:
+    """Returns the watches of a machine with the files that they name. Only monitors have any.
+
+    Raises:
+        UnusableFile: One of these files cannot be read.
+    """
+    file = machine.region.watches
+    if machine.role != "monitor" or file is None:
+        return WatchFiles((), Path())
+    try:
+        tables = inputs.with_known_keys(inputs.read_toml(file), ["watch"])["watch"]
+        return WatchFiles(tables, file.parent)
+    except (OSError, ValueError) as error:
+        raise UnusableFile(explain(file, error)) from None
 
 
 def read_watches(file: Path) -> tuple[WatchConfig, ...]:

@@ -34,7 +34,7 @@ from deploy.aws.account import (
     exists,
     listed,
 )
-from deploy.aws.cluster import HOOK, IDENTITY, Machine, Region, UnusableFile
+from deploy.aws.cluster import HOOK, IDENTITY, Machine, Region, UnusableFile, watch_files
 from deploy.aws.credentials import read_secret, secret_names, secrets
 from deploy.aws.network import firewall, network, peering, zone
 from deploy.aws.permissions import permissions, policy, role_name
@@ -97,6 +97,14 @@ def check_limits(account: Account, machines: tuple[Machine, ...]) -> None:
     for machine in machines:
         files_of(account, machine)
         policy(account, machine)
+        named = watch_files(machine)
+        for name in sorted(named.secret):
+            content = named.contents[name]
+            if not 0 < len(content) <= PARAMETER_BYTES_MAX or not content.isascii():
+                raise UnusableFile(
+                    f"{machine.region.watches} names the secret file {name.partition('-')[2]}, "
+                    f"which must have 1 to {PARAMETER_BYTES_MAX} bytes of ASCII on AWS."
+                )
         size = len(account.cluster.settings(machine).encode())
         if machine.role != "dashboards" and size > PARAMETER_BYTES_MAX:
             raise UnusableFile(
@@ -111,7 +119,9 @@ def files_of(account: Account, machine: Machine) -> dict[str, bytes]:
     """Returns the files that a machine installs from the bucket of its region."""
     if machine.role == "dashboards":
         return dashboards.files(account.cluster)
-    return shared_files(account)
+    named = watch_files(machine)  # a bundle of authorities is too large for a parameter
+    public = {name: data for name, data in named.contents.items() if name not in named.secret}
+    return shared_files(account) | public
 
 
 @cache

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from deploy.aws.account import Account, Refused, Step, exists
-from deploy.aws.cluster import Machine, Region, read_watches
+from deploy.aws.cluster import Machine, Region, read_watches, watch_files
 from rendezvous_raft.admin.machines import CERTIFICATE_LIFETIME, is_outdated, monitor_certificate
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
 from rendezvous_raft.tls.identity import ClientRole
@@ -25,7 +25,7 @@ def secret_names(account: Account, machine: Machine) -> tuple[str, ...]:
     """Returns the names of the files that only one machine may read."""
     if machine.role == "node" and account.cluster.authorization:
         return SECRETS + WITH_ROLES
-    return () if machine.role == "dashboards" else SECRETS
+    return () if machine.role == "dashboards" else (*SECRETS, *sorted(watch_files(machine).secret))
 
 
 def secrets(account: Account, machine: Machine) -> Iterator[Step]:
@@ -58,6 +58,8 @@ def read_secret(account: Account, machine: Machine, file: str) -> str:
     """Returns a file for one machine. Creates its certificate if it is missing or outdated."""
     if file == "settings.toml":
         return account.cluster.settings(machine)
+    if file.startswith("files/"):
+        return watch_files(machine).contents[file].decode()
     directory = account.cluster.certificates
     authority = Authority.open(directory, cluster_id=account.cluster.cluster_id)
     if not authority.revocation_file.exists():

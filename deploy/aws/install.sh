@@ -8,6 +8,8 @@ VALUES
 # At the first boot, whatever fails may work later: the network, a package mirror, new permissions.
 if [ "${1:-}" != once ]; then
   until timeout --foreground 900 bash "$0" once; do
+    # This monitor keeps trying by itself, and another attempt could undo a later update.
+    [ "$?/${unit:-}" != 3/rendezvous-monitor ] || exit 3
     echo "the installation failed; trying again in 15 s"
     sleep 15
   done

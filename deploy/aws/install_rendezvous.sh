@@ -1,6 +1,7 @@
 # Continues install.sh on a machine with a node, a monitor or a gateway. It fetches what only this
 # machine may read. rendezvous_raft/admin/files/install_service.sh follows.
 dnf install --quiet --assumeyes python3.11 python3.11-pip
+mkdir -p "$work/files"
 for file in $secrets; do
   (umask 077 && aws ssm get-parameter --region "$region" --name "$parameters/$file" \
     --with-decryption --query Parameter.Value --output text >"$work/$file")

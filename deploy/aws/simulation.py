@@ -80,15 +80,22 @@ exec /usr/bin/install "$@"
     "systemctl": """#!/usr/bin/env bash
 pid=$MACHINE/$2.pid
 runs() { [ -e "$pid" ] && kill -0 -- "-$(cat "$pid")" 2>/dev/null; }
-case $1 in restart) ;; start) runs && exit 0 ;; try-restart) runs || exit 0 ;; *) exit 0 ;; esac
+case $1 in
+  restart | stop) ;;
+  start) runs && exit 0 ;;
+  is-active) runs && exec echo active || exec echo inactive ;;
+  show) exec cat "$pid" ;;
+  *) exit 0 ;;
+esac
 if [ -e "$pid" ]; then
   kill -- "-$(cat "$pid")" 2>/dev/null
   while kill -0 -- "-$(cat "$pid")" 2>/dev/null; do sleep 0.1; done
 fi
+[ "$1" != stop ] || exec rm -f "$pid"
 mkdir -p -m 0700 "$MACHINE/var/lib/rendezvous"
 start=$(sed -n 's/^ExecStart=//p' "$MACHINE/etc/systemd/system/$2.service" |
   sed -E "s#(^| )/(opt|etc)/#\\1$MACHINE/\\2/#g")
-setsid bash -c "until $start; do sleep 1; done" >>"$MACHINE/$2.log" 2>&1 </dev/null &
+setsid bash -c 'until "$@"; do sleep 1; done' - $start >>"$MACHINE/$2.log" 2>&1 </dev/null 9<&- &
 echo $! >"$pid"
 """,
     "journalctl": """#!/bin/sh

@@ -13,18 +13,7 @@ x-rendezvous: &rendezvous
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 30s
-  restart: on-failure
-
-x-monitor: &monitor
-  <<: *rendezvous
-  healthcheck:
-    test:
-      - CMD
-      - python
-      - -c
-      - |
-        import os, urllib.request
-        urllib.request.urlopen("http://" + os.environ["RENDEZVOUS_HTTP_ADDRESS"] + "/readyz")
+  restart: unless-stopped
 
 services:
   # Region eu
@@ -41,7 +30,7 @@ services:
     image: redis:7
     command: [redis-server, --save, ""]
   monitor-eu:
-    <<: *monitor
+    <<: *rendezvous
     environment:
       RENDEZVOUS_ENDPOINTS: "eu:7600,us:7600,ap:7600"
       RENDEZVOUS_HTTP_ADDRESS: "monitor-eu:7601"
@@ -62,7 +51,7 @@ services:
     image: redis:7
     command: [redis-server, --save, "", --replicaof, wan, "6379"]
   monitor-us:
-    <<: *monitor
+    <<: *rendezvous
     environment:
       RENDEZVOUS_ENDPOINTS: "us:7600,eu:7600,ap:7600"
       RENDEZVOUS_HTTP_ADDRESS: "monitor-us:7601"
@@ -83,7 +72,7 @@ services:
     image: redis:7
     command: [redis-server, --save, "", --replicaof, wan, "6379"]
   monitor-ap:
-    <<: *monitor
+    <<: *rendezvous
     environment:
       RENDEZVOUS_ENDPOINTS: "ap:7600,eu:7600,us:7600"
       RENDEZVOUS_HTTP_ADDRESS: "monitor-ap:7601"

@@ -14,6 +14,7 @@ import base64
 import hashlib
 import io
 import os
+import re
 import shlex
 import tempfile
 import zipfile
@@ -27,10 +28,12 @@ from pydantic import ValidationError
 
 from rendezvous_raft.admin import machines
 from rendezvous_raft.admin.layout import OPERATOR, Client, Layout, Member, Monitor
+from rendezvous_raft.admin.watch_files import WatchFiles
 from rendezvous_raft.monitor.settings import MonitorConfig, WatchConfig
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.settings.datastores import MONITOR_FILE
 from rendezvous_raft.settings.loader import describe_faults
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.settings.toml import to_toml
@@ -47,6 +50,8 @@ _LAYOUT_HEAD = """\
 # The machines of this cluster. After a change, run `rendezvous cluster create` on this directory.
 # That command rewrites this file without your comments. [settings] applies to every member.
 """
+_WRITABLE = ("/var/log/rendezvous", "/var/lib/rendezvous")
+"""The unit of a node allows no other writes."""
 _SETTINGS_HEAD = f"# `rendezvous cluster create` wrote this file from {LAYOUT_FILE}.\n"
 
 
@@ -79,6 +84,9 @@ class _Plan:
     unit: str = ""
     host: str = ""
     files: Mapping[str, str] = field(default_factory=dict)
+    copies: Mapping[str, bytes] = field(default_factory=dict)
+    """The files that the settings name."""
+    warnings: tuple[str, ...] = ()
 
 
 def read_layout(directory: Path, *, cluster_id: str | None = None) -> Layout:
@@ -125,7 +133,7 @@ def create(directory: Path, layout: Layout) -> Creation:
     watches = _read_watches(directory, layout) if layout.monitors else []
     plans = [
         *(_member(layout, member) for member in layout.members),
-        *(_monitor(layout, monitor, watches) for monitor in layout.monitors),
+        *(_monitor(directory, layout, monitor, watches) for monitor in layout.monitors),
         *(_client(layout, client, ClientRole.CLIENT) for client in layout.clients),
         _client(layout, Client(name=OPERATOR), ClientRole.OPERATOR),
     ]
@@ -174,6 +182,7 @@ def _already_written(directory: Path, stored: Layout) -> Layout:
 
 def _warnings_about(plans: Sequence[_Plan], layout: Layout) -> Iterator[str]:
     """Yields what is valid in a layout, but may not be what the operator wants."""
+    yield from dict.fromkeys(warning for plan in plans for warning in plan.warnings)
     first: dict[tuple[str, str], str] = {}
     for plan in (one for one in plans if one.unit):
         name = plan.certificate.name
@@ -209,19 +218,51 @@ def _member(layout: Layout, member: Member) -> _Plan:
         if isinstance(timers := more.get("timers"), dict):
             known = inputs.with_known_keys(timers, ("profile", "rtt_max_ms"))
             more["timers"] = {"profile": "wan", "rtt_max_ms": RTT_MAX_MS, **known}
-    settings |= more
+    for name, value in more.items():
+        is_port = name.endswith("_address") and re.fullmatch(r":[0-9]+", str(value))
+        settings[name] = str(Address(member.host, int(value[1:]))) if is_port else value
     try:
-        NodeConfig.model_validate(settings)
+        config = NodeConfig.model_validate(settings)
     except ValidationError as error:
         raise ValueError(f"the settings of {member.name}: {explain(error)}") from None
+    _check_binds(layout, member, config)
     certificate = CertificateSpec("member", member.name, (member.host,))
     files = {"settings.toml": _SETTINGS_HEAD + to_toml(settings)}
-    return _Plan("member", certificate, "rendezvous", member.host, files)
+    warnings = tuple(_warnings_about_member(member, config))
+    return _Plan("member", certificate, "rendezvous", member.host, files, warnings=warnings)
+
+
+def _check_binds(layout: Layout, member: Member, config: NodeConfig) -> None:
+    """Refuses an address of one machine in the settings that several machines share."""
+    if len({one.host.lower() for one in layout.members}) == 1:
+        return
+    for name, bind in config.binds.items():
+        may_be_local = bind.is_loopback and name not in {"grpc_address", "raft_address"}
+        if not (bind.host == member.host or bind.is_wildcard or may_be_local):
+            raise ValueError(
+                f"settings.{name}: applies to every member, but {bind.host} is not the host of"
+                f' {member.name}; write ":{bind.port}" for that port on each member\'s own host'
+            )
+
+
+def _warnings_about_member(member: Member, config: NodeConfig) -> Iterator[str]:
+    """Yields the settings that work only on a machine that the operator has prepared for them."""
+    for name, bind in config.binds.items():
+        called = Address.parse(getattr(member.entry(), name, str(bind)))
+        if bind != called and not (bind.is_wildcard and bind.port == called.port):
+            yield f"settings.{name}: {member.name} listens on {bind}, but others call {called}"
+    if (log := config.audit_log) and not any(map(log.is_relative_to, _WRITABLE)):
+        places = " and ".join(_WRITABLE)
+        yield f"settings.audit_log is {log}, but the service can write only in {places}"
+
+
+def _watches_file(directory: Path, layout: Layout) -> Path:
+    return Path(os.path.normpath(directory.resolve() / layout.watches))
 
 
 def _read_watches(directory: Path, layout: Layout) -> list[tuple[WatchConfig, dict[str, Any]]]:
-    """Returns each `[[watch]]` entry, and its table for a monitor's settings."""
-    file = Path(os.path.normpath(directory.resolve() / layout.watches))
+    """Returns each `[[watch]]` entry, and its table as the file has it."""
+    file = _watches_file(directory, layout)
     if not layout.watches or not file.is_file():
         raise ValueError(
             f"monitors need a file with [[watch]] entries, but {file} is none; write one with"
@@ -232,16 +273,14 @@ def _read_watches(directory: Path, layout: Layout) -> list[tuple[WatchConfig, di
         watches = MonitorConfig.model_validate({"watch": tables}).watch
     except (OSError, ValueError) as error:
         raise ValueError(f"{file}: {explain(error)}") from None
-    found = []
-    for watch, table in zip(watches, tables, strict=True):
-        own = inputs.with_known_keys(table, WatchConfig.model_fields)
-        own.pop("primary_url", None)  # it has the application's password, which no monitor needs
-        found.append((watch, own))
-    return found
+    return list(zip(watches, tables, strict=True))
 
 
 def _monitor(
-    layout: Layout, monitor: Monitor, watches: Sequence[tuple[WatchConfig, dict[str, Any]]]
+    directory: Path,
+    layout: Layout,
+    monitor: Monitor,
+    watches: Sequence[tuple[WatchConfig, dict[str, Any]]],
 ) -> _Plan:
     own = [(watch, table) for watch, table in watches if monitor.region in {None, watch.region}]
     if not own:
@@ -254,10 +293,18 @@ def _monitor(
         http_address=str(Address(monitor.host, monitor.port)),
         identity=monitor.name,
     )
-    text = to_toml({**settings, "watch": [table for _, table in own]})
+    moved = WatchFiles([table for _, table in own], _watches_file(directory, layout).parent)
+    text = to_toml({**settings, "watch": moved.tables})
+    warnings = tuple(
+        f"a watch of {monitor.name} names {path}, which was not copied. The user rendezvous must"
+        f" find it on {monitor.host}, outside of home and temporary directories"
+        for path in moved.left
+    )
     certificate = machines.monitor_certificate(monitor.name, [watch for watch, _ in own])
     files = {"settings.toml": _SETTINGS_HEAD + text}
-    return _Plan("monitor", certificate, "rendezvous-monitor", monitor.host, files)
+    return _Plan(
+        "monitor", certificate, "rendezvous-monitor", monitor.host, files, moved.contents, warnings
+    )
 
 
 def _client(layout: Layout, client: Client, role: ClientRole) -> _Plan:
@@ -349,14 +396,21 @@ def _write_directory(
     files |= {file: text.encode() for file, text in plan.files.items()}
     if plan.unit:
         wheel_name, files[wheel_name] = wheel
-        release = hashlib.sha256(files[wheel_name]).hexdigest()[:16]
-        values = {"unit": plan.unit, "identity": name, "wheel": wheel_name, "release": release}
+        files |= plan.copies
+        # The name constraints.txt is left to the operator, whose pins win.
+        files["default-constraints.txt"] = machines.packaged("constraints.txt").encode()
+        values = {"unit": plan.unit, "identity": name, "wheel": wheel_name}
         parts = [machines.packaged(part) for part in ("install.sh", "install_service.sh")]
         files["install.sh"] = machines.shell_script(parts, values).encode()
         files[f"{plan.unit}.service"] = machines.packaged(f"{plan.unit}.service").encode()
     directory = root / name
     is_new = not directory.exists()
     directory.mkdir(mode=0o700, exist_ok=True)
+    if plan.copies:
+        (directory / "files").mkdir(mode=0o700, exist_ok=True)
+    for copy in directory.glob("files/[0-9]*-*"):
+        if f"files/{copy.name}" not in plan.copies:
+            copy.unlink()
     changes = [_write(directory / file, content) for file, content in files.items()]
     change = "created" if is_new else "changed" if any(changes) else "none"
     return Written(name, plan.kind, str(directory), change)
@@ -391,6 +445,8 @@ def _next_commands(
         is_here = plan.host in LOCAL_HOSTS
         return shlex.join(["sudo", script] if is_here else [script, f"root@{plan.host}"])
 
+    monitors = [install(plan, one) for plan, one in due if plan.kind == "monitor"]
+    due = [(plan, one) for plan, one in due if plan.kind == "member"]
     yield from (install(plan, one) for plan, one in due if one.name not in known)
     for member in (one for one in layout.members if one.join and one.name not in known):
         entry = member.entry()
@@ -411,3 +467,9 @@ def _next_commands(
             yield from (install(plan, one), health)
     if not any(one.name in known for _, one in due):
         yield health
+    yield from monitors  # their installation succeeds only if the cluster answers
+    if monitors:
+        caller = layout.clients[0].name if layout.clients else OPERATOR
+        file = os.path.relpath(_watches_file(directory, layout))
+        flags = [] if file == MONITOR_FILE else ["--config", file]
+        yield shlex.join([str(directory / caller / "env"), "rendezvous", "doctor", *flags])

@@ -35,9 +35,10 @@ from rendezvous_raft.client.shard_admin import ShardAdmin
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.observability.status_port import serving
+from rendezvous_raft.observability.systemd import log_reload
 from rendezvous_raft.protocol.limits import SHARDS_MAX
 from rendezvous_raft.settings.addresses import Address
-from rendezvous_raft.system.signals import cancelled_by
+from rendezvous_raft.system.signals import cancelled_by, on_hangup
 
 _Decorator = Callable[[Any], Any]
 
@@ -264,6 +265,7 @@ async def _serve(
     session: Session, scaler: Scaler, registry: MetricsRegistry, address: Address | None
 ) -> None:
     async with AsyncExitStack() as stack:
+        stack.enter_context(on_hangup(log_reload))
         await stack.enter_async_context(session.connect(session.endpoints))  # checks the flags
         try:
             if address is not None:

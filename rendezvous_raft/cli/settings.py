@@ -89,6 +89,23 @@ show_config_option = click.option(
 )
 
 
+class _MemberFile(click.Path):
+    """Names the next step if the file of `RENDEZVOUS_CONFIG`, which the image sets, is missing."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See `click.Path.convert`."""
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter as error:
+            if value == os.environ.get("RENDEZVOUS_CONFIG"):
+                error.message += (
+                    " Put the settings there; in a container, mount them. `rendezvous cluster"
+                    " create` writes them. To run one node without a file, set RENDEZVOUS_CONFIG"
+                    " to an empty value."
+                )
+            raise
+
+
 def config_option(
     text: str = "Settings file (TOML). Environment variables override it, and flags override both.",
 ) -> Callable[[_Command], _Command]:
@@ -96,7 +113,7 @@ def config_option(
     return click.option(
         "-c",
         "--config",
-        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        type=_MemberFile(exists=True, dir_okay=False, path_type=Path),
         envvar="RENDEZVOUS_CONFIG",
         show_envvar=True,
         help=text,

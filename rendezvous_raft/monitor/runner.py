@@ -30,13 +30,13 @@ from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.metrics import MetricsRegistry
 from rendezvous_raft.observability.output import queue_output
 from rendezvous_raft.observability.status_port import serving
-from rendezvous_raft.observability.systemd import SystemdNotifier
+from rendezvous_raft.observability.systemd import SystemdNotifier, log_reload
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.settings.loader import ConfigError
 from rendezvous_raft.settings.urls import hide_passwords
 from rendezvous_raft.system.host_names import HostNames
 from rendezvous_raft.system.installation import install_command
-from rendezvous_raft.system.signals import on_signals
+from rendezvous_raft.system.signals import on_hangup, on_signals
 
 NAMES_MAX = 1_000
 """Host names of datastores."""
@@ -262,7 +262,7 @@ async def _serve_until_signal(config: MonitorConfig) -> None:
 
     reporting = asyncio.create_task(report_start())
     try:
-        with on_signals(lambda _number: stop()):
+        with on_signals(lambda _number: stop()), on_hangup(log_reload):
             await process.run()
     finally:
         reporting.cancel()

@@ -11,11 +11,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import cast
 
+import structlog
 from aiohttp import web
 
 from rendezvous_raft.observability.http_connection import HttpConnection
 from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.system.host_names import loopback_problem
 from rendezvous_raft.system.listening import close_server
 
 
@@ -34,6 +36,9 @@ async def serving(application: web.Application, address: Address) -> AsyncIterat
             connect, address.host, address.port, backlog=BACKLOG
         )
         try:
+            bound = tuple(one.getsockname()[0] for one in server.sockets)
+            if problem := loopback_problem(address.host, bound):
+                structlog.get_logger(__name__).warning("listens_only_on_loopback", reason=problem)
             yield int(server.sockets[0].getsockname()[1])
         finally:
             await close_server(server)

@@ -50,6 +50,11 @@ class SystemdNotifier:
             _send("WATCHDOG=1")
 
 
+def log_reload() -> None:
+    """Answers `systemctl reload` and SIGHUP in the log."""
+    _log.info("reload_requested", effect="changed certificates apply; settings need a restart")
+
+
 def _watchdog_interval_s() -> float:
     """Returns the time between two messages: a third of what systemd allows. 0 without watchdog."""
     if os.environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):

@@ -22,13 +22,14 @@ from typing import TYPE_CHECKING, Self
 
 from rendezvous_raft.observability.logs import configure_logs
 from rendezvous_raft.observability.output import queue_output
-from rendezvous_raft.observability.systemd import SystemdNotifier
+from rendezvous_raft.observability.systemd import SystemdNotifier, log_reload
 from rendezvous_raft.protocol.markers import MARKER_TTL_S
 from rendezvous_raft.server import descriptors
 from rendezvous_raft.server.api.http import listen
 from rendezvous_raft.server.build import build_server, logger_of, needs_repair
-from rendezvous_raft.system.host_names import HostNames
-from rendezvous_raft.system.signals import on_signals
+from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.system.host_names import HostNames, is_local, loopback_problem
+from rendezvous_raft.system.signals import on_hangup, on_signals
 from rendezvous_raft.types import Standing
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ async def _serve(
             return EXIT_FAILED
         if server is None:
             return EXIT_OK
+        signals.reload = server.checks.ready
         _warn_of_strangers(config, server)
         announce(server.notice())
         systemd = SystemdNotifier()
@@ -129,7 +131,7 @@ async def _start(
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + patience_s
-    names = HostNames(len(config.binds))
+    names = HostNames(len(config.binds) + len(config.members))
     reason = None
     while not signals.first.is_set():
         if build is None:  # other services may leave reference cycles behind
@@ -153,17 +155,34 @@ async def _start(
 
 
 async def _check_addresses(config: NodeConfig, names: HostNames) -> None:
-    """Raises `OSError` if the node cannot listen on one of its addresses.
+    """Raises `OSError` if the node cannot listen where the other members will call it.
 
     Each server checks its own address again. But it would block the event loop until DNS answers,
     and gRPC does not say why it cannot listen.
     """
+    found = {}
     for setting, bind in config.binds.items():
         try:
-            await names.find(bind.host)
+            found[bind.host] = await names.find(bind.host)
         except (OSError, ValueError) as error:
             raise OSError(f"{setting}: cannot listen on {bind}: {error}") from error
         listen(bind, setting=setting).close()
+        problem = loopback_problem(bind.host, found[bind.host])
+        is_announced = str(bind) == getattr(config.own_member, setting, None)
+        if problem and is_announced and await _has_remote_peer(config, names):
+            raise OSError(f"{setting}: {problem}")
+    for host, addresses in found.items():
+        if problem := loopback_problem(host, addresses):
+            logger_of(config).warning("listens_only_on_loopback", reason=problem)
+        elif addresses != (host,):
+            logger_of(config).info("own_name_resolved", host=host, addresses=addresses)
+
+
+async def _has_remote_peer(config: NodeConfig, names: HostNames) -> bool:
+    """Returns whether a member is known to be on another machine."""
+    hosts = (Address.parse(member.raft_address).host for member in config.members)
+    answers = await asyncio.gather(*map(names.find, hosts), return_exceptions=True)
+    return any(isinstance(one, tuple) and not is_local(one) for one in answers)
 
 
 def _warn_of_strangers(config: NodeConfig, server: Server) -> None:
@@ -189,21 +208,28 @@ def _warn_of_strangers(config: NodeConfig, server: Server) -> None:
 
 
 class StopSignals:
-    """Catches SIGTERM and SIGINT while it is entered, also those that arrive during the start."""
+    """Catches SIGTERM, SIGINT and SIGHUP while it is entered, also during the start."""
 
     def __init__(self) -> None:
         self.first = asyncio.Event()
         """Set by the first signal: shut down gracefully."""
         self.second = asyncio.Event()
         """Set by the second signal: cancel the calls in progress."""
+        self.reload: Callable[[], object] = lambda: None
+        """Runs at SIGHUP. The check of readiness will do, because it loads changed certificates."""
         self._handlers = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         self._handlers.enter_context(on_signals(lambda _number: self._arrived()))
+        self._handlers.enter_context(on_hangup(self._hung_up))
         return self
 
     def __exit__(self, *exception: object) -> None:
         self._handlers.close()
+
+    def _hung_up(self) -> None:
+        log_reload()
+        self.reload()
 
     def _arrived(self) -> None:
         (self.second if self.first.is_set() else self.first).set()

@@ -7,8 +7,10 @@ password before a driver sees it, and `hide_passwords` does not rely on a URL be
 
 from __future__ import annotations
 
+import os
 import re
-from urllib.parse import quote
+from collections.abc import Callable
+from urllib.parse import quote, unquote_plus
 
 MASK = "********"
 
@@ -28,6 +30,12 @@ _OPTION_WITH_AT = re.compile(
     rf"[?&]\w*(?:{_HIDDEN_NAME}|user|name|host|url|options|role|file|certs?|key|ca)=", re.IGNORECASE
 )
 """An option whose value may have an `@`, such as `?user=me@example`."""
+_FILE_OPTIONS = (
+    "sslrootcert(?!=system(?:&|$))|sslcert|sslkey|sslcrl|sslcrldir|passfile"  # PostgreSQL
+    "|ssl_ca|ssl_cert|ssl_key"  # MySQL
+    "|ssl_ca_certs|ssl_ca_path|ssl_certfile|ssl_keyfile"  # Redis
+    "|tlsCAFile|tlsCertificateKeyFile|tlsCRLFile"  # MongoDB, which also separates options by ;
+)
 _ESCAPE_ADVICE = "in a password or a name, write @ as %40, / as %2F, ? as %3F, # as %23, & as %26"
 
 
@@ -66,6 +74,33 @@ def hide_secrets(setting: object, name: str = "") -> object:
             return MASK if _SECRET_OPTION.search(f"{name}=") else hide_passwords(setting)
         case _:
             return setting
+
+
+def replace_files(url: str, replace: Callable[[str, str], str | None]) -> str:
+    """Calls `replace` with each option that names a file, and its path. None keeps the path."""
+
+    def replaced(found: re.Match[str]) -> str:
+        path = replace(found[1], unquote_plus(found[2]).strip())
+        return found[0] if path is None else f"{found[1]}={quote(path)}"
+
+    return re.sub(rf"(?i)(?<=[?&;])({_FILE_OPTIONS})=([^&;#]+)", replaced, url)
+
+
+def unreadable_files(url: str) -> str:
+    """Returns an addition to an error that names the URL's unreadable files, if it has any.
+
+    The errors of the `ssl` module, which drivers pass on, do not name the file.
+    """
+    faults = []
+
+    def try_to_read(option: str, path: str) -> None:
+        try:
+            os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+        except (OSError, ValueError) as error:
+            faults.append(f"; cannot read {option} {path}: {getattr(error, 'strerror', error)}")
+
+    replace_files(url, try_to_read)
+    return "".join(faults)
 
 
 def normalize_url(text: str) -> str:

@@ -12,7 +12,7 @@ import contextlib
 import ipaddress
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 ANSWER_S = 1.0
 """How long to wait for a look-up. It continues in the background."""
@@ -28,6 +28,26 @@ def look_up(host: str) -> Addresses:
     """
     found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(address[0]) for *_, address in found))
+
+
+def is_local(addresses: Iterable[str]) -> bool:
+    """Returns whether other machines can use none of these IP addresses."""
+    found = map(ipaddress.ip_address, addresses)
+    return all(one.is_loopback or (one.version == 6 and one.is_link_local) for one in found)
+
+
+def loopback_problem(host: str, addresses: Addresses) -> str:
+    """Explains that a name to listen on stands for loopback, though it does not look so. Else "".
+
+    Debian and Ubuntu often map a machine's own name to 127.0.1.1.
+    """
+    if _is_ip_address(host) or "localhost" in host.lower() or not is_local(addresses):
+        return ""
+    return (
+        f"on this machine, {host} is the loopback address {addresses[0]}, which other machines"
+        f" cannot reach; give {host} the machine's real address in /etc/hosts, or use that address"
+        " in place of the name"
+    )
 
 
 class HostNames:

@@ -9,6 +9,7 @@ import subprocess
 import tomllib
 from datetime import timedelta
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 from click.testing import CliRunner
@@ -205,3 +206,96 @@ def test_shared_machines_and_roles_that_are_not_enforced_cause_warnings():
 def test_bad_input_is_named_and_nothing_is_written(flags, message):
     assert message in " ".join(create(flags, status=2).split())
     assert not Path("shop").exists()
+
+
+def watch_with(url: str) -> None:
+    kind = {"rediss": "redis"}.get(scheme := url.partition(":")[0], scheme)
+    more = "" if kind == "mongodb" else f'checkpoint_url = "{url}"\n'
+    probe = f'probe = {{ kind = "{kind}", endpoints = ["{url}"] }}\n'
+    Path("rendezvous-monitor.toml").write_text(
+        f'[[watch]]\nservice = "s"\nregion = "eu"\n{probe}{more}', encoding="utf-8"
+    )
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgres://db/shop?sslmode=verify-full&sslrootcert={}&passfile={}",
+        "postgres://db/shop?sslcert={}&sslkey={}",
+        "mysql://db/shop?ssl_ca={}&ssl_key={}",
+        "rediss://db?ssl_ca_certs={}&ssl_keyfile={}",
+        "mongodb://db/blog.posts?tlscafile={};tlsCertificateKeyFile={}",
+    ],
+)
+def test_the_files_of_a_watch_travel_with_the_monitor(url):
+    Path("my files").mkdir()
+    Path("my files/ca.pem").write_bytes(b"first")
+    Path("ca.pem").write_bytes(b"second")
+    watch_with(url.format(quote(str(Path("my files/ca.pem").absolute())), "ca.pem"))
+    assert "warning" not in create("--member a=h --monitor m=h")
+    moved = url.format("/etc/rendezvous/files/1-ca.pem", "/etc/rendezvous/files/2-ca.pem")
+    (watch,) = settings_of("m")["watch"]
+    assert watch["probe"]["endpoints"] == [watch.get("checkpoint_url", moved)] == [moved]
+    copies = sorted(Path("shop").glob("*/files/*"))
+    assert [copy.read_bytes() for copy in copies] == [b"first", b"second"]
+    Path("ca.pem").write_bytes(b"renewed")
+    assert "m/install.sh" in create()
+    watch_with(url.partition("?")[0])
+    create()
+    assert not any(copy.exists() for copy in copies)
+
+
+def test_a_path_that_is_not_copied_stays_and_is_named():
+    url = "postgres://db/shop?sslrootcert=system&sslcert=/srv/only-there.pem"
+    watch_with(url)
+    output = create("--member a=h --monitor m=h")
+    assert output.count("warning") == output.count("names /srv/only-there.pem") == 1
+    assert settings_of("m")["watch"][0]["probe"]["endpoints"] == [url]
+
+
+def test_monitors_follow_a_healthy_cluster_and_doctor_comes_last():
+    Path("rendezvous-monitor.toml").rename("w.toml")
+    output = create("--member a=h --monitor m=h --client app --watches w.toml")
+    assert [line.strip() for line in output.partition("Next:\n")[2].splitlines()] == [
+        "shop/a/install.sh root@h",
+        "shop/operator/env rendezvous check health --wait 5m",
+        "shop/m/install.sh root@h",
+        "shop/app/env rendezvous doctor --config w.toml",
+    ]
+
+
+def test_a_machine_gets_the_tested_pins_and_keeps_those_of_the_operator():
+    create("--member a=h")
+    Path("shop/a/constraints.txt").write_bytes(b"redis\n")
+    create()
+    tested = (Path(__file__).parents[2] / "constraints.txt").read_bytes()
+    assert files()[Path("shop/a/default-constraints.txt")] == tested
+    assert files()[Path("shop/a/constraints.txt")] == b"redis\n"
+
+
+def create_with_setting(line: str, status: int = 0) -> str:
+    create(THREE)
+    with Path("shop/cluster.toml").open("a", encoding="utf-8") as file:
+        file.write(f"[settings]\n{line}\n")
+    return " ".join(create(status=status).split())
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "message"),
+    [
+        ('compat_main_address = "10.0.1.10:7603"', 2, "10.0.1.10 is not the host of us-1"),
+        ('Compat-Words23-Address = "eu.example:7604"', 2, 'write ":7604"'),
+        ('http_address = "10.0.2.10:7601"', 2, "settings.http_address: applies to every"),
+        ('raft_address = "localhost:7602"', 2, "settings.raft_address: applies to every"),
+        ('grpc_address = ":7700"', 0, "but others call 10.0.1.10:7600"),
+        ('audit_log = "/srv/audit.log"', 0, "can write only in /var/log/rendezvous"),
+    ],
+)
+def test_a_setting_that_cannot_work_on_every_member_is_named(line, status, message):
+    assert message in create_with_setting(line, status)
+
+
+def test_a_port_alone_is_on_the_host_of_each_member():
+    printed = re.search(r"```toml\n(compat_main.*?)```", GUIDE, re.DOTALL)[1]
+    assert "warning" not in create_with_setting(printed)
+    assert settings_of("us-1")["compat_main_address"] == "10.0.2.10:7603"

@@ -38,6 +38,7 @@ from rendezvous_raft.protocol.markers import (
     MONGODB_INDEX,
     MONGODB_WRITTEN_AT,
 )
+from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId, Service
 
 BATCH_MAX = 500
@@ -72,6 +73,8 @@ class MemberCollection:
             parts = parse_uri(uri)
         except (InvalidURI, ConfigurationError, ValueError) as error:
             raise ProbeMisconfigured(f"not a MongoDB URI: {error}") from error
+        except OSError as error:
+            raise ProbeMisconfigured(f"{error.strerror}{unreadable_files(uri)}") from error
         if len(parts["nodelist"]) != 1 or not parts["database"]:
             raise ProbeMisconfigured(
                 "give each member its own endpoint: mongodb://HOST:PORT/DATABASE[.COLLECTION]"

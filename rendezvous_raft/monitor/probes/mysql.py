@@ -29,6 +29,7 @@ from rendezvous_raft.protocol.markers import (
     MYSQL_UNSAFE_TABLES,
     Layout,
 )
+from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 500
@@ -97,6 +98,7 @@ class MysqlServer(SqlServer):
                 f" WHERE {bid} > %s ORDER BY {bid} LIMIT {LISTED_AT_ONCE_MAX}"
             )
             self.list_newest = ""
+        self._url = url
         self._options = _options(url, timeout_s)
         self._thread: ThreadPoolExecutor | None = None
         self._connection: pymysql.Connection[Any] | None = None
@@ -166,7 +168,7 @@ class MysqlServer(SqlServer):
                 return list(cursor.fetchall())
         except (pymysql.MySQLError, OSError) as error:
             self._disconnect()
-            raise ProbeError(f"{self.name}: {error!r}") from error
+            raise ProbeError(f"{self.name}: {error!r}{unreadable_files(self._url)}") from error
 
     def _connect(self) -> pymysql.Connection[Any]:
         connection = pymysql.connect(**self._options, defer_connect=True)

@@ -19,6 +19,7 @@ from rendezvous_raft.monitor.probes.sql import (
     SqlServer,
 )
 from rendezvous_raft.protocol.markers import MARKER_TABLE, POSTGRES_SCHEMA, POSTGRES_UNSAFE_TABLES
+from rendezvous_raft.settings.urls import unreadable_files
 from rendezvous_raft.types import BranchId
 
 BATCH_MAX = 1_000
@@ -96,7 +97,7 @@ class PostgresServer(SqlServer):
             except Exception as error:
                 # With a broken connection, asyncpg raises errors of many unrelated classes.
                 self._disconnect()
-                raise ProbeError(f"{self.name}: {error!r}") from error
+                raise ProbeError(f"{self.name}: {error!r}{unreadable_files(self._url)}") from error
             except BaseException:  # cancelled: the answer may still come
                 self._disconnect()
                 raise

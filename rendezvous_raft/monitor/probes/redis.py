@@ -36,7 +36,7 @@ from rendezvous_raft.protocol.markers import (
     Layout,
     stream_key,
 )
-from rendezvous_raft.settings.urls import redis_error_text
+from rendezvous_raft.settings.urls import redis_error_text, unreadable_files
 from rendezvous_raft.types import BranchId, Service
 
 BATCH_MAX = 500
@@ -176,7 +176,7 @@ class RedisProbe:
             cluster = await endpoint.client.info("cluster")
             memory = await endpoint.client.info("memory")
         except (RedisError, OSError, TimeoutError) as error:
-            raise _fault(endpoint.name, error) from error
+            raise _fault(endpoint.name, error, endpoint.url) from error
         if cluster.get("cluster_enabled"):
             raise ProbeMisconfigured(
                 f"{endpoint.name} is a Redis Cluster, which may store a marker and its data on"
@@ -193,9 +193,10 @@ class RedisProbe:
         return warning
 
 
-def _fault(where: str, error: Exception) -> ProbeError:
+def _fault(where: str, error: Exception, url: str = "") -> ProbeError:
     # The text of a timeout can be empty, and newer drivers leave the text out of `repr`.
-    return ProbeError(f"{where}: {redis_error_text(error) or type(error).__name__}")
+    text = redis_error_text(error) or type(error).__name__
+    return ProbeError(f"{where}: {text}{unreadable_files(url)}")
 
 
 def _literal(prefix: str) -> str:
@@ -236,6 +237,7 @@ class _Server:
         except TypeError as error:
             option = str(error).rpartition(" ")[2]
             raise ProbeMisconfigured(f"the URL has the unknown option {option}") from None
+        self.url = url
         self.host: str = "" if "path" in settings else settings.get("host", "localhost")
         self.name: str = settings.get("path", f"{self.host}:{settings.get('port', 6379)}")
         self._prefix = prefix
@@ -248,7 +250,7 @@ class _Server:
         except ResponseError:
             return ""  # `check` reports that INFO is forbidden
         except (RedisError, OSError, TimeoutError) as error:
-            raise _fault(self.name, error) from error
+            raise _fault(self.name, error, self.url) from error
 
     async def find(self, branch_ids: list[str]) -> frozenset[BranchId]:
         try:
@@ -256,7 +258,7 @@ class _Server:
             keys = counters.keys_to_read(branch_ids, self._prefix)
             found = cast("list[bytes | None]", await self.client.mget(keys))
         except (RedisError, OSError, TimeoutError) as error:
-            raise _fault(self.name, error) from error
+            raise _fault(self.name, error, self.url) from error
         values = dict(zip(keys, found, strict=True))
         return frozenset(map(BranchId, counters.visible(branch_ids, self._prefix, values)))
 

@@ -31,6 +31,7 @@ from rendezvous_raft.server.api.fields import check_id
 from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_status
 from rendezvous_raft.server.console import views
 from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.system.host_names import is_local
 from rendezvous_raft.tls.protection import cluster_warnings
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
@@ -104,7 +105,10 @@ def listen(address: Address, *, setting: str = "http_address") -> socket.socket:
         found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         families = [family for family, *_ in found]
         family = socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
-        return socket.create_server((address.host, address.port), family=family, backlog=BACKLOG)
+        # A machine's own name may stand for a loopback address first, and then for the real one.
+        places = [place for kind, *_, place in found if kind == family]
+        place = min(places, key=lambda one: is_local([str(one[0])]))
+        return socket.create_server(place, family=family, backlog=BACKLOG)
     except OSError as error:
         raise OSError(f"{setting}: cannot listen on {address}: {error.strerror}") from error
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import platform
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -63,6 +63,7 @@ from rendezvous_raft.server.process.security import (
     tls_files,
 )
 from rendezvous_raft.settings.addresses import Address
+from rendezvous_raft.system.host_names import HostNames, loopback_problem
 from rendezvous_raft.tls.protection import Protection, SecurityStatus
 
 if TYPE_CHECKING:
@@ -172,6 +173,10 @@ class Gateway:
             stack.push_async_callback(asyncio.wait, [checks])
             stack.callback(checks.cancel)
             self._server, self.grpc_address, self._stack = server, str(address), stack.pop_all()
+        for host in dict.fromkeys((bind.host, Address.parse(config.http_address).host)):
+            with suppress(OSError):  # the gateway listens, so a silent DNS server must not stop it
+                if problem := loopback_problem(host, await HostNames(1).find(host)):
+                    self._logger.warning("listens_only_on_loopback", reason=problem)
         self._logger.info("gateway_started", **self._facts())
 
     async def close(self, *, at_once: bool = False) -> None:
@@ -326,6 +331,7 @@ async def _serve(gateway: Gateway) -> int:
         except OSError as error:
             logger.error("gateway_failed_to_start", reason=str(error))  # noqa: TRY400  no bug
             return main.EXIT_BLOCKED
+        signals.reload = gateway.ready
         systemd.started(lambda: True)
         await signals.first.wait()
         systemd.stopping()

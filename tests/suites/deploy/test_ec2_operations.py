@@ -5,6 +5,7 @@ moto stands in for AWS, in this process. It has no machines, so `Faults` gives t
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
 import os
@@ -292,6 +293,22 @@ def test_monitors_may_read_what_they_watch_and_down_removes_their_roles(aws: Fau
     aws.succeed("down --yes")
     assert not iam.list_roles()["Roles"]
     assert iam.get_policy(PolicyArn=theirs)["Policy"]["AttachmentCount"] == 0
+
+
+def test_the_files_of_a_watch_reach_the_monitor_and_no_key_is_in_the_bucket(aws: Faults) -> None:
+    aws.write("bundle.pem", "authority\n" * 2_000)
+    aws.write("own.key", "secret" * 2_000)
+    aws.write("watches.toml", watch("s", "postgres://db/s?sslrootcert=bundle.pem&sslkey=own.key"))
+    aws.write("cluster.toml", TOP + IN_EU + MONITOR)
+    aws.refuses("up --yes --no-wait", "the secret file own.key")
+    aws.write("own.key", "secret")
+    aws.up(TOP + IN_EU + MONITOR)
+    assert "sslkey=/etc/rendezvous/files/2-own.key" in aws.secret("eu-monitor-1/settings.toml")
+    assert aws.secret("eu-monitor-1/files/2-own.key") == "secret"
+    stored = [one["Key"] for name, one in aws.calls if name == "PutObject"]
+    assert [key.rpartition("/")[2] for key in stored if "/files/" in key] == ["1-bundle.pem"]
+    script = [one["UserData"] for name, one in aws.calls if name == "RunInstances"][-1]
+    assert len(base64.b64decode(script)) < 15_000  # AWS allows 16 KB, also for a gateway
 
 
 def test_only_a_new_cluster_enforces_roles_by_itself(

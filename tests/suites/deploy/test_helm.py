@@ -87,6 +87,20 @@ def settings_in(directory: Path, text: str) -> Path:
     return file
 
 
+@pytest.mark.parametrize(("setting", "scheme"), [("", "HTTP"), ("http_tls: true", "HTTPS")])
+def test_the_probes_speak_the_protocol_of_the_http_port(setting: str, scheme: str) -> None:
+    objects = render("shop", f"tls: {{secretName: certificates}}\nsettings: {{{setting}}}")
+    (node,) = objects["StatefulSet/shop"]["spec"]["template"]["spec"]["containers"]
+    assert [node[key]["httpGet"]["scheme"] for key in node if "Probe" in key] == [scheme] * 3
+
+
+def test_the_address_of_one_pod_is_refused_for_all() -> None:
+    values = 'insecure: true\nsettings: {compat_main_address: "10.0.1.10:7603"}'
+    done = helm("template", "shop", str(HELM / "rendezvous"), values=values, check=False)
+    assert "settings.compat_main_address: applies to every pod" in done.stderr
+    assert render("shop", values.replace("10.0.1.10", "[::]"))
+
+
 def test_the_settings_of_nodes_and_monitors_are_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

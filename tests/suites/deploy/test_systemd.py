@@ -79,6 +79,13 @@ def test_a_unit_is_started_before_it_reaches_anything_else(
         process.wait()
 
 
+@pytest.mark.parametrize("unit", ["rendezvous", "rendezvous-monitor", "rendezvous-gateway"])
+def test_a_unit_can_be_reloaded_and_returns_after_any_signal(unit: str) -> None:
+    text = (UNITS / f"{unit}.service").read_text(encoding="utf-8")
+    assert "\nRestart=always\n" in text
+    assert re.search(r"^ExecReload=.*kill -HUP", text, re.MULTILINE)
+
+
 async def test_the_watchdog_is_fed_only_while_the_process_is_live(
     systemd: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:

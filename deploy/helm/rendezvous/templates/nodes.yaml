@@ -21,6 +21,12 @@
 {{- with include "rendezvous.authorization" . }}
 {{- $_ := set $settings "authorization" . }}
 {{- end }}
+{{- range $name, $address := .Values.settings }}
+{{- if and (hasPrefix "compat" (lower $name)) (hasSuffix "address" (lower $name)) (gt (int $.Values.replicas) 1) (not (regexMatch `^([0.]+|\[::1?\]|127[0-9.]+|localhost):` (toString $address))) }}
+{{- fail (printf "settings.%s: applies to every pod, but only one can have %v; use the host [::] for each pod's own addresses" $name $address) }}
+{{- end }}
+{{- end }}
+{{- $scheme := has (.Values.settings.http_tls | toString | lower) (list "true" "yes" "on" "1") | ternary "HTTPS" "HTTP" }}
 {{- $toml := mergeOverwrite $settings (omit .Values.settings "authorization") | toToml }}
 apiVersion: v1
 kind: ConfigMap
@@ -113,14 +119,14 @@ spec:
           {{- include "rendezvous.command" "server run --grpc-address $any:7600 --http-address $any:7601" | nindent 10 }}
           # A node that has read its files has started, whether or not it reaches the others.
           startupProbe:
-            httpGet: {path: "/readyz?exclude=raft&exclude=apply_lag&exclude=halted&exclude=disk&exclude=drain", port: http}
+            httpGet: {path: "/readyz?exclude=raft&exclude=apply_lag&exclude=halted&exclude=disk&exclude=drain", port: http, scheme: {{ $scheme }}}
             periodSeconds: 5
             failureThreshold: 360
           livenessProbe:
-            httpGet: {path: /livez, port: http}
+            httpGet: {path: /livez, port: http, scheme: {{ $scheme }}}
             timeoutSeconds: 5
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: /readyz, port: http, scheme: {{ $scheme }}}
             periodSeconds: 5
             timeoutSeconds: 5
           # Services need a moment to stop sending new connections. Then SIGTERM makes the node hand
