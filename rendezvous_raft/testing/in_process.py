@@ -305,8 +305,8 @@ class InProcessNode:
             del batch.items[:]
             batch.items.extend(passed)
             output = metadata_service.DESCRIPTOR.methods_by_name["Execute"].output_type
-            response: Callable[..., Message] = GetMessageClass(output)
-            await call.write(response(results=failed, takes_series=True))
+            fields: dict[str, Any] = {"results": failed, "takes_series": True}
+            await call.write(GetMessageClass(output)(**fields))
         return batch
 
     async def _until_ended(self, answer: Awaitable[T]) -> T:
