@@ -21,6 +21,8 @@ ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = "server,cli,monitor,redis,postgres,mysql,mongodb,aws"
 """What the container image installs. The bill of materials lists it."""
 PYTHON = sys.executable
+TESTS = (".ci/run", "scripts/test --slow -m long --session-timeout 28800", "scripts/hosts")
+"""Together, these commands run every test."""
 
 
 class NotReady(Exception):
@@ -45,6 +47,19 @@ def check_checkout(root: Path) -> str:
             f" for example `## {version} (2026-01-31)`"
         )
     return version
+
+
+def run_all_tests(root: Path) -> None:
+    """Runs every test. A test that lacks its server fails, as it does in CI.
+
+    Raises:
+        NotReady: A command failed.
+    """
+    for command in TESTS:
+        print(f"== {command}", flush=True)
+        environment = {**os.environ, "CI": "true"}
+        if subprocess.run(command.split(), cwd=root, env=environment, check=False).returncode:
+            raise NotReady(f"`{command}` failed")
 
 
 def build_packages(root: Path, scratch: Path) -> list[Path]:
@@ -123,11 +138,15 @@ def release(root: Path = ROOT) -> str:
         (wheel,) = (file for file in packages if file.suffix == ".whl")
         bill = scratch / f"rendezvous_raft-{version}.cdx.json"
         write_bill(root, install(root, wheel, scratch), bill)
+        files = (*packages, bill)
+        sums = "".join(
+            f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files
+        )
+        print(sums, flush=True)  # whoever only compares a published file can stop here
+        run_all_tests(root)
         shutil.rmtree(dist, ignore_errors=True)
         dist.mkdir()
-        sums = ""
-        for file in (*packages, bill):
-            sums += f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n"
+        for file in files:
             shutil.copy(file, dist)
     (dist / "SHA256SUMS").write_text(sums, encoding="utf-8")
     return f"""{sums}

@@ -50,5 +50,3 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run
-      - run: .venv/bin/pip install --target .venv/agents --group agents -c constraints.txt
-      - run: scripts/test --slow -m long

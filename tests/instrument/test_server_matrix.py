@@ -1,7 +1,7 @@
 """One application under real servers and monitoring agents, on a real Redis replica.
 
-The agents and uWSGI are not installed with the other tests; CONTRIBUTING.md has the
-command. They stay out of this process, because ddtrace would load as a plugin of pytest.
+`scripts/test --slow` installs the agents and uWSGI apart from the other packages. They stay out of
+this process, because ddtrace would load as a plugin of pytest.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ def application(cell, request, tmp_path, stores, quiet_environment):
     if (has_agent and not AGENTS_DIRECTORY.exists()) or not shutil.which(
         cell.server.command.split()[0], path=quiet_environment["PATH"]
     ):
-        pytest.skip("the group `agents` is not installed; see CONTRIBUTING.md")
+        pytest.skip("the group `agents` is not installed; `scripts/test --slow` installs it")
     servers = [f"{HOST}:{port}" for port in stores.ports[:2]]
     rules = RULES.format(standalone=str(not cell.has_cluster).lower(), servers=servers)
     (tmp_path / "rendezvous-rules.toml").write_text(rules)

@@ -2,15 +2,19 @@
 
 The slow part has the tests with the mark `slow`, and those that use a Redis server. The quick part
 has all others. It runs with few packages, so it does not import a file that is slow as a whole.
+
+`--share` selects one of several equal shares of the tests, which is how `.ci/run` takes its turn at
+the `long` ones.
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -23,6 +27,21 @@ SLOW_TIMEOUT_S = 180
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", choices=("quick", "slow"), help="run only this part of the tests")
+    parser.addoption(
+        "--share", type=parse_share, metavar="K/N", help="run share K of N of the selected tests"
+    )
+
+
+def parse_share(text: str) -> tuple[int, int]:
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not (match and 1 <= int(match[1]) <= int(match[2])):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a share such as 1/12 or 12/12")
+    return int(match[1]), int(match[2])
+
+
+def share_of(names: Iterable[str], number: int, count: int) -> set[str]:
+    """Deals the tests like cards. Neighbours take similar times, so the shares do too."""
+    return set(sorted(names)[number - 1 :: count])
 
 
 def is_slow_file(file: Path) -> bool:
@@ -42,16 +61,21 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if "redis_server" in getattr(item, "fixturenames", ()):
+    if "redis_server" in getattr(item, "fixturenames", ()) or item.get_closest_marker("long"):
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
         item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
+@pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if part := config.option.part:
         config.hook.pytest_deselected(items=[item for item in items if _part_of(item) != part])
         items[:] = [item for item in items if _part_of(item) == part]
+    if config.option.share:
+        chosen = share_of((item.nodeid for item in items), *config.option.share)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
+        items[:] = [item for item in items if item.nodeid in chosen]
 
 
 def _part_of(item: pytest.Item) -> str:

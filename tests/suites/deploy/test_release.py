@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts import release
 from scripts.release import NotReady, build_packages, check_checkout, write_bill
 
 pytestmark = pytest.mark.slow
@@ -64,6 +65,27 @@ def test_a_version_without_a_date_is_not_released(checkout: Path) -> None:
     commit(checkout)
     with pytest.raises(NotReady, match=rf"CHANGELOG\.md: give version {VERSION} a section"):
         check_checkout(checkout)
+
+
+@pytest.mark.parametrize("failing", [".ci/run", "scripts/test", "scripts/hosts", None])
+def test_a_release_demands_every_test(checkout, tmp_path, monkeypatch, failing):
+    """The three commands and the build are stand-ins."""
+    for name in (".ci/run", "scripts/test", "scripts/hosts"):
+        (script := checkout / name).parent.mkdir(exist_ok=True)
+        script.write_text(f"#!/bin/sh\necho $CI $0 $* >>../ran\nexit {int(name == failing)}\n")
+        script.chmod(0o755)
+    commit(checkout)
+    (wheel := tmp_path / "built.whl").touch()
+    monkeypatch.setattr(release, "build_packages", lambda *_: [wheel])
+    monkeypatch.setattr(release, "install", lambda *_: None)
+    monkeypatch.setattr(release, "write_bill", lambda _root, _python, bill: bill.touch())
+    if failing:
+        with pytest.raises(NotReady, match=failing):
+            release.release(checkout)
+    else:
+        release.release(checkout)
+        assert "true scripts/test --slow -m long" in (tmp_path / "ran").read_text()
+    assert (checkout / "dist" / wheel.name).exists() is (failing is None)
 
 
 @needs_tools
