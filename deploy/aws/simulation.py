@@ -28,6 +28,7 @@ from io import BytesIO
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import parse_qs
 
 import boto3
 from moto.ec2.models import ec2_backends
@@ -170,21 +171,30 @@ class SimulatedAws:
 
     Args:
         port: The port to listen on. 0 chooses a free one.
+        address: Another address to listen on, for machines in a private network.
+        machine: The class of the instances.
     """
 
-    def __init__(self, port: int = 0) -> None:
+    def __init__(
+        self,
+        port: int = 0,
+        *,
+        address: str = "127.0.0.1",
+        machine: type[SimulatedMachine] = SimulatedMachine,
+    ) -> None:
         os.environ.setdefault("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")  # thousands, and slow
         logging.getLogger("werkzeug").setLevel(logging.ERROR)  # not every call
         self.directory = Path(tempfile.mkdtemp(prefix="rendezvous-aws-"))
         self.ready_gateways: set[str] = set()
         """The instances that have completed their lifecycle hook."""
+        self._new_machine = machine
         self._moto = DomainDispatcherApplication(create_backend_app)
         self._machines: dict[str, SimulatedMachine] = {}
         self._commands: dict[str, Future[subprocess.CompletedProcess[str]]] = {}
         self._threads = ThreadPoolExecutor(max_workers=64)
         self._lock = threading.Lock()
         self._server = make_server(
-            "127.0.0.1", port, self._answer, threaded=True, request_handler=MotoRequestHandler
+            address, port, self._answer, threaded=True, request_handler=MotoRequestHandler
         )
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
 
@@ -192,7 +202,7 @@ class SimulatedAws:
     def environment(self) -> dict[str, str]:
         """The variables that make programs use this simulation instead of AWS."""
         return {
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._server.server_port}",
+            "AWS_ENDPOINT_URL": f"http://{self._server.host}:{self._server.server_port}",
             "AWS_ACCESS_KEY_ID": "simulated",
             "AWS_SECRET_ACCESS_KEY": "simulated",
             "AWS_CONFIG_FILE": os.devnull,
@@ -238,6 +248,10 @@ class SimulatedAws:
         if re.search(rb"Action=\w+InstanceRefresh", body):
             start("400 Bad Request", [])
             return [NO_REFRESH]
+        if b"Action=CompleteLifecycleAction" in body:  # from the real program `aws`
+            self.ready_gateways.update(parse_qs(body.decode())["InstanceId"])
+            start("200 OK", [])
+            return [b"<Response><CompleteLifecycleActionResult/></Response>"]
         request["wsgi.input"] = BytesIO(body)
         answers: Iterable[bytes] = self._moto(request, start)
         if re.search(rb"Action=(RunInstances|TerminateInstances|\w+AutoScalingGroup&)", body):
@@ -287,7 +301,7 @@ class SimulatedAws:
                     continue  # somebody else's
                 address = str(running[name].private_ip)
                 own = {**os.environ, **self.environment, "ADDRESS": address}
-                machine = SimulatedMachine(self.directory / name, own)
+                machine = self._new_machine(self.directory / name, own)
                 self._machines[name] = machine
                 self._threads.submit(machine.boot, script.decode())
 
