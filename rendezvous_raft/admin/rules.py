@@ -60,7 +60,8 @@ on_timeout = "proceed"
 # Add "grpcio" for gRPC, and "boto3" for SNS and SQS, where it takes one of ten message attributes.
 clients = [
   "celery", "rq", "dramatiq", "huey", "arq", "django-tasks",
-  "confluent-kafka", "aiokafka", "aio-pika", "stomp.py", "requests", "httpx", "threads",
+  "confluent-kafka", "aiokafka", "aio-pika", "stomp.py", "threads",
+  "requests", "httpx", "aiohttp", "urllib", "urllib3",
 ]
 # Only these hosts get the context over HTTP and gRPC. Add your own services, such as "orders" or
 # "*.corp.example.com", and no third party.

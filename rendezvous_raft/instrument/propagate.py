@@ -2,7 +2,7 @@
 
 | client | sends it with |
 |---|---|
-| `requests`, `httpx`, `grpcio` | calls to the hosts of the rule. Responses update the context |
+| those in `http_clients.py`, `grpcio` | calls to the rule's hosts. Responses update the context |
 | `boto3` | messages to SNS and SQS |
 | `aio-pika` | messages to RabbitMQ |
 | `stomp.py` | messages to ActiveMQ and others |
@@ -10,47 +10,38 @@
 | `confluent-kafka`, `aiokafka` | messages to Kafka |
 | `threads` | functions that a `ThreadPoolExecutor` runs, and greenlets. See `threads.py` |
 
-A header would also reach a host that a trusted one redirects to. So the hooks replace the methods
-that send one call to one host, after the library has decided to follow a redirect. gRPC follows no
-redirects, so its channels get the interceptors of `propagation/grpc.py`.
+The channels of gRPC get the interceptors of `propagation/grpc.py`.
 """
 # ruff: noqa: PLC0415 - only an application that uses gRPC loads it
 
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fnmatch import translate
-from functools import partial
-from inspect import iscoroutinefunction, signature
+from inspect import signature
 from typing import Any
 from urllib.parse import urlsplit
 
 from rendezvous_raft.context import (
-    CONTEXT_HEADER,
-    RendezvousContext,
-    current_session,
     use_context,
 )
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import holds, kafka, tasks, threads
+from rendezvous_raft.instrument import holds, http_clients, kafka, tasks, threads
 from rendezvous_raft.instrument.cluster import is_standalone
 from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.instrument.versions import OLDEST
 from rendezvous_raft.propagation import (
-    baggage,
     context_fields,
     context_headers,
     message_attributes,
-    update_context,
 )
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
 
 Pattern = re.Pattern[str]
-HTTP_CLIENTS = frozenset({"requests", "httpx"})
+HTTP_CLIENTS = frozenset(http_clients.SENDERS)
 SENDS = {"Publish", "SendMessage"}
 """The operations of SNS and SQS that send one message."""
 BATCHES = {"PublishBatch": "PublishBatchRequestEntries", "SendMessageBatch": "Entries"}
@@ -93,7 +84,9 @@ class Propagation:
         if any(re.search(r"[/@]|^[^:]*:[^:]*$", host) for host in self.hold_hosts or ()):
             raise InvalidArgument.for_field("hold_hosts", "must have no scheme, port or path")
         if self.hold and HTTP_CLIENTS.isdisjoint(self.clients):
-            raise InvalidArgument.for_field("hold", "needs requests or httpx in clients")
+            raise InvalidArgument.for_field(
+                "hold", "needs requests or httpx in clients, or aiohttp, urllib or urllib3"
+            )
         need_hosts = {"grpcio"} if self.hold else {"grpcio", *HTTP_CLIENTS}
         if not self.hosts and need_hosts & set(self.clients):
             raise InvalidArgument.for_field(
@@ -134,91 +127,17 @@ class ContextInstrumentor(LibraryPatcher):
         names = dict.fromkeys(client for rule in self.rules for client in rule.clients)
         if "confluent-kafka" in names:
             kafka.make_patchable()
-        return {name: self._with_holds(name, CLIENTS[name].bind(self._trusted)) for name in names}
+        return {name: self._bound(name) for name in names}
 
-    def _with_holds(self, name: str, library: Library) -> Library:
+    def _bound(self, name: str) -> Library:
+        if name not in HTTP_CLIENTS:
+            return CLIENTS[name].bind(self._trusted)
         held = [
             holds.HeldPaths([one.lower() for one in rule.hold_hosts or "*"], rule.hold_timeout)
             for rule in self.rules
-            if rule.hold and name in HTTP_CLIENTS.intersection(rule.clients)
+            if rule.hold and name in rule.clients
         ]
-        if not held:
-            return library
-
-        def hold_of(request: Any) -> holds.Hold | None:
-            host, session = urlsplit(str(request.url)).hostname or "", current_session()
-            hosts = next((one for one in held if one.matches(host)), None)
-            if hosts is None or session is None or self._trusted.match(host):
-                return None
-            return holds.Hold(session, hosts.timeout_s)
-
-        def call(
-            hook: Hook, original: Hook, http: Any, request: Any, *rest: Any, **options: Any
-        ) -> Any:
-            if hold := hold_of(request):
-                hold.wait()
-            return hook(original, http, request, *rest, **options)
-
-        async def call_async(hook: Hook, original: Hook, http: Any, request: Any) -> Any:
-            if hold := hold_of(request):
-                await hold.wait_async()
-            return await hook(original, http, request)
-
-        hooks = {
-            place: partial(call_async if iscoroutinefunction(hook) else call, hook)
-            for place, hook in library.hooks.items()
-        }
-        return replace(library, hooks=hooks)
-
-
-def _call(
-    trusted: Pattern, original: Hook, http: Any, request: Any, *arguments: Any, **options: Any
-) -> Any:
-    if not _gets_context(trusted, request):
-        return original(http, request, *arguments, **options)
-    with _sending(trusted, request, context_to_send()):
-        response = original(http, request, *arguments, **options)
-        update_context(response.headers)
-        return response
-
-
-async def _call_async(trusted: Pattern, original: Hook, http: Any, request: Any) -> Any:
-    if not _gets_context(trusted, request):
-        return await original(http, request)
-    with _sending(trusted, request, await context_to_send_async()):
-        response = await original(http, request)
-        update_context(response.headers)
-        return response
-
-
-def _gets_context(trusted: Pattern, request: Any) -> bool:
-    host = urlsplit(str(request.url)).hostname or ""
-    if not trusted.match(host):
-        return False
-    # The application may send another context itself. Or it passes on the header that it has
-    # received, which lacks its own writes.
-    own, session = request.headers.get(CONTEXT_HEADER), current_session()
-    sent = RendezvousContext.decode(own)
-    return own is None or bool(sent and session and sent.request_id == session.request_id)
-
-
-@contextmanager
-def _sending(trusted: Pattern, request: Any, context: RendezvousContext | None) -> Generator[None]:
-    """Adds the context to a request during the block. A redirect must not copy it."""
-    own = request.headers.get(CONTEXT_HEADER)
-    if context is not None and own is not None:
-        both = [(CONTEXT_HEADER, text) for text in (context.encode(), own)]
-        context = RendezvousContext.from_headers(both) or context
-    with use_context(context):
-        request.headers.update(context_headers())
-    match = trusted.match(urlsplit(str(request.url)).hostname or "")
-    try:
-        with baggage.in_headers(request.headers, context, adds=bool(match and match["baggage"])):
-            yield
-    finally:
-        del request.headers[CONTEXT_HEADER]
-        if own is not None:
-            request.headers[CONTEXT_HEADER] = own
+        return http_clients.library_of(name, self._trusted, held)
 
 
 def _call_aws(_: Pattern, original: Hook, store: Any, operation: str, options: Any) -> Any:
@@ -285,14 +204,7 @@ def _match_target(trusted: Pattern, arguments: Mapping[str, Any]) -> re.Match[st
 
 
 CLIENTS: dict[str, Library] = {
-    "requests": Library(OLDEST["requests"], {"requests.adapters:HTTPAdapter.send": _call}),
-    "httpx": Library(
-        OLDEST["httpx"],
-        {
-            "httpx:HTTPTransport.handle_request": _call,
-            "httpx:AsyncHTTPTransport.handle_async_request": _call_async,
-        },
-    ),
+    **http_clients.SENDERS,
     "grpcio": Library(
         OLDEST["grpcio"],
         {
@@ -316,4 +228,5 @@ CLIENTS: dict[str, Library] = {
     **kafka.SENDERS,
 }
 """The functions that each client sends with, or connects with, and their hooks. The hooks get the
-pattern of trusted hosts first. Its group `baggage` matches those that get baggage too."""
+pattern of trusted hosts first. Its group `baggage` matches those that get baggage too.
+`http_clients.library_of` binds the hooks of HTTP clients."""

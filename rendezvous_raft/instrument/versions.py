@@ -14,6 +14,7 @@ from importlib.metadata import distributions
 
 OLDEST = {
     "aio-pika": "9.5",
+    "aiohttp": "3.9",
     "aiokafka": "0.11",
     "alembic": "1.5",
     "arq": "0.26",
@@ -40,6 +41,7 @@ OLDEST = {
     "sqlalchemy": "1.4",
     "starlette": "0.27",
     "stomp.py": "8.2",
+    "urllib3": "1.26",
 }
 """The oldest version of each library, by its name on PyPI. docs/instrumentation.md shows them."""
 

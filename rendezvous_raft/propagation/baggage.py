@@ -11,7 +11,7 @@ already. If it runs later, it overwrites the header from its own context variabl
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, Iterable, MutableMapping
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from urllib.parse import quote
 
@@ -21,37 +21,22 @@ from rendezvous_raft.propagation.drops import report_drop
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 
-@contextmanager
-def in_headers(
-    headers: MutableMapping[str, str], context: RendezvousContext | None, *, adds: bool
-) -> Generator[None]:
-    """Puts the context into the baggage of an HTTP call during the block.
-
-    Args:
-        headers: Those of the call. A redirect copies them after the block, without our change.
-        context: None: nothing changes.
-        adds: Whether baggage without our member gets one too.
-    """
-    own = headers.get(baggage.HEADER)
-    with in_metadata([(baggage.HEADER, own or "")], context, adds=adds) as pairs:
-        header = _text(dict(pairs).get(baggage.HEADER, ""))
-        is_changed = header != _text(own or "")
-        if is_changed:
-            headers[baggage.HEADER] = header
-        try:
-            yield
-        finally:
-            if is_changed or baggage.find(_text(headers.get(baggage.HEADER) or "")):
-                headers.pop(baggage.HEADER, None)
-                if own is not None:
-                    headers[baggage.HEADER] = own
+def has_context(header: str | bytes) -> bool:
+    """Returns whether a `baggage` header has our member."""
+    return bool(baggage.find(_text(header)))
 
 
 @contextmanager
 def in_metadata(
     metadata: Iterable[tuple[str, str | bytes]], context: RendezvousContext | None, *, adds: bool
 ) -> Generator[Metadata]:
-    """Gives the metadata of a gRPC call with the context in its baggage. See `in_headers`."""
+    """Gives the headers or the metadata of a call with the context in their baggage.
+
+    Args:
+        metadata: The pairs of the call, with lower-case names. Send the call within the block.
+        context: None: nothing changes.
+        adds: Whether baggage without our member gets one too.
+    """
     pairs = tuple(metadata)
     if context is None:
         yield pairs

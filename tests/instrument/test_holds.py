@@ -10,13 +10,16 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from urllib.request import ProxyHandler, build_opener
 from wsgiref.simple_server import make_server
 
+import aiohttp
 import flask
 import grpc
 import httpx
 import pytest
 import requests
+import urllib3
 from redis import Redis
 from starlette.applications import Starlette
 from starlette.responses import Response
@@ -37,7 +40,7 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import current_session
 from rendezvous_raft.instrument import Rule, cluster, hold, hold_async
 from rendezvous_raft.instrument.automatic import load_rules
-from rendezvous_raft.instrument.propagate import ContextInstrumentor, Propagation
+from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
 from rendezvous_raft.instrument.receive import ReceiverInstrumentor, Reception
 from rendezvous_raft.instrument.redis import RedisInstrumentor
 from rendezvous_raft.lab.stores.redis import RedisStore
@@ -288,6 +291,15 @@ def webhook(world):
 
 
 async def call(library, url):
+    if library == "aiohttp":
+        async with aiohttp.ClientSession(url) as http, http.post("/") as response:
+            return json.loads(await response.read())
+    if library == "urllib":
+        with build_opener(ProxyHandler({})).open(url) as response:
+            return json.load(response)
+    if library == "urllib3":
+        with urllib3.PoolManager() as http:
+            return http.request("POST", url).json()
     if library == "asyncio":
         async with httpx.AsyncClient(trust_env=False) as http:
             return (await http.post(url)).json()
@@ -297,7 +309,7 @@ async def call(library, url):
         return http.post(url).json()
 
 
-@pytest.mark.parametrize("library", ["requests", "httpx", "asyncio"])
+@pytest.mark.parametrize("library", [*sorted(HTTP_CLIENTS), "asyncio"])
 @pytest.mark.parametrize(
     ("fields", "seen"),
     [
@@ -307,7 +319,7 @@ async def call(library, url):
     ],
 )
 async def test_only_a_call_to_a_foreign_host_is_held(library, fields, seen, world, webhook):
-    rule = Propagation(clients=["requests", "httpx"], **PATIENT, **fields)
+    rule = Propagation(clients=list(HTTP_CLIENTS), **PATIENT, **fields)
     ContextInstrumentor([rule]).instrument()
     with world.client.request():
         world.begin().committed() if seen[0] else world.write()

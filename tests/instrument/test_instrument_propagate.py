@@ -195,7 +195,7 @@ def test_messages_of_sqs_arrive_with_their_context(
     ("fields", "message"),
     [
         ({"clients": "httpx"}, "clients: must be a list"),
-        ({"clients": ["urllib"]}, "clients: must be among requests, httpx, grpcio"),
+        ({"clients": ["pycurl"]}, "clients: must be among requests, httpx, aiohttp"),
         ({"clients": ["boto3", "httpx"]}, "hosts: must name the hosts of your services"),
     ],
 )

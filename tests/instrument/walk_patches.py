@@ -57,7 +57,7 @@ def instrument_everything():
         if table == "receive":
             kind().instrument()
         elif table == "propagate":
-            kind([kind.rule_type(clients=list(CLIENTS), hosts=["shop"])]).instrument()
+            kind([kind.rule_type(clients=list(CLIENTS), hosts=["shop"], hold=True)]).instrument()
         else:
             fields = {"when_late": "primary"} if table == "postgres" else {}
             fields |= {"patterns": ["shop/*"]} if table in {"s3", "dynamodb"} else {}

@@ -1,0 +1,183 @@
+"""What each HTTP client puts on the wire. One server on loopback is every host, and the proxy."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import MappingProxyType
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
+
+import aiohttp
+import httpx
+import pytest
+import requests
+import urllib3
+from botocore.awsrequest import AWSRequest
+from botocore.httpsession import URLLib3Session
+
+from rendezvous_raft import RendezvousContext, current_context, use_context
+from rendezvous_raft.context import CONTEXT_HEADER
+from rendezvous_raft.instrument.holds import Hold
+from rendezvous_raft.instrument.propagate import HTTP_CLIENTS, ContextInstrumentor, Propagation
+
+pytestmark = pytest.mark.slow
+
+CONTEXT = RendezvousContext("r1", min_revision=7)
+SENT = [CONTEXT.encode()]
+
+
+class Recorder(BaseHTTPRequestHandler):
+    """Answers `/STATUS?LOCATION`. The n-th answer reports the revision 10 n."""
+
+    def do_GET(self):
+        self.server.calls.append(self.headers)
+        path, _, location = self.path.partition("?")
+        self.send_response(403 if self.command == "CONNECT" else int(path[-3:]))
+        self.send_header("Location", location)
+        self.send_header(CONTEXT_HEADER, f"1;r=r1;v={10 * len(self.server.calls)}")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def do_CONNECT(self):
+        self.do_GET()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def server(monkeypatch):
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Recorder) as server:
+        server.calls = []
+        server.got = lambda name=CONTEXT_HEADER: [one.get_all(name) for one in server.calls]
+        server.own = f"http://127.0.0.1:{server.server_port}"
+        server.foreign = f"http://localhost:{server.server_port}"
+        thread = threading.Thread(target=server.serve_forever, args=[0.01])
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def instrument(**fields):
+    rule = Propagation(clients=list(HTTP_CLIENTS), hosts=["127.0.0.1"], **fields)
+    ContextInstrumentor([rule]).instrument()
+
+
+async def get(client, url, headers=MappingProxyType({}), proxy=None):
+    """Calls within a request, and returns its revision afterwards."""
+    given, proxies = dict(headers), dict.fromkeys(("http", "https") if proxy else (), proxy)
+    with use_context(CONTEXT):
+        if client == "aiohttp":
+            async with (
+                aiohttp.ClientSession() as http,
+                http.get(url, headers=given, proxy=proxy) as response,
+            ):
+                kept = response.request_info.headers
+                assert kept.get(CONTEXT_HEADER) == given.get(CONTEXT_HEADER)
+        else:
+            get_blocking(client, url, given, proxies)
+        assert given == headers
+        return current_context().min_revision
+
+
+def get_blocking(client, url, headers, proxies):
+    proxy = proxies.get("http")
+    if client == "urllib":
+        request = Request(url, headers=headers)  # noqa: S310 - always HTTP
+        before = dict(request.headers)
+        try:
+            build_opener(ProxyHandler(proxies)).open(request).close()
+        except HTTPError as error:
+            error.close()
+        assert (request.headers, set(request.unredirected_hdrs)) == (before, {"Host", "User-agent"})
+    elif client == "urllib3":
+        with urllib3.ProxyManager(proxy) if proxy else urllib3.PoolManager() as http:
+            http.request("GET", url, headers=headers)
+    elif client == "httpx":
+        with httpx.Client(proxy=proxy, trust_env=False, verify=False) as http:  # noqa: S501 - no TLS
+            http.get(url, headers=headers, follow_redirects=True)
+    else:
+        with requests.Session() as http:
+            http.trust_env = False
+            http.get(url, headers=headers, proxies=proxies)
+
+
+@pytest.fixture(params=sorted(HTTP_CLIENTS))
+def client(request):
+    return request.param
+
+
+@pytest.mark.parametrize("proxy", ["none", "own", "foreign"])
+async def test_the_host_of_each_hop_decides(client, proxy, server):
+    instrument(baggage=True)
+    url = f"{server.foreign}/302?{server.own}/307?{server.foreign}/200"
+    revision = await get(client, url, {"Baggage": "a=b"}, getattr(server, proxy, None))
+    assert (server.got(), revision) == ([None, SENT, None], 20)
+    with_context = CONTEXT.to_headers(baggage="a=b")["baggage"]
+    assert server.got("baggage") == [["a=b"], [with_context], ["a=b"]]
+
+
+async def test_the_request_for_a_tunnel_has_no_context(client, server):
+    instrument()
+    with suppress(OSError, aiohttp.ClientError, httpx.ProxyError, urllib3.exceptions.HTTPError):
+        await get(client, server.own.replace("http", "https"), proxy=server.own)
+    assert set(server.got()) == {None}
+
+
+@pytest.mark.parametrize(
+    ("own", "sent", "revision"), [("1;r=r1;v=2", SENT, 10), ("1;r=r2", ["1;r=r2"], 7)]
+)
+async def test_a_header_of_the_same_request_is_updated(client, own, sent, revision, server):
+    instrument()
+    assert await get(client, f"{server.own}/500", {CONTEXT_HEADER: own}) == revision
+    assert server.got() == [sent]
+
+
+async def test_a_signed_header_stays_as_it_is(client, server):
+    instrument(baggage=True)
+    headers = {"baggage": "a=b", "Authorization": "AWS4-HMAC-SHA256 SignedHeaders=baggage;host"}
+    await get(client, f"{server.own}/200", headers)
+    assert (server.got(), server.got("baggage")) == ([SENT], [["a=b"]])
+
+
+@pytest.fixture
+def holds(server, monkeypatch):
+    """A stand-in for the wait notes how many calls have left before each hold."""
+    noted = []
+
+    async def wait(*_, **__):
+        noted.append(len(server.calls))
+
+    monkeypatch.setattr(Hold, "_wait", wait)
+    instrument(hold=True)
+    return noted
+
+
+async def test_a_call_is_held_once_also_after_a_redirect(client, server, holds):
+    await get(client, f"{server.foreign}/200")
+    await get(client, f"{server.own}/302?{server.foreign}/200")
+    assert holds == [0, 2]
+
+
+def test_the_calls_of_botocore_get_no_header_and_no_hold(server, holds):
+    with closing(URLLib3Session()) as http, use_context(CONTEXT):
+        for url in (server.own, server.foreign):
+            http.send(AWSRequest("GET", f"{url}/200").prepare())
+    assert (server.got(), holds) == ([None, None], [])
+
+
+def test_a_pool_keeps_its_headers_and_learns_from_each_attempt(server):
+    instrument()
+    headers = urllib3.response.HTTPHeaderDict([("x", "1"), ("x", "2")])
+    retries = urllib3.Retry(1, status_forcelist=[503], raise_on_status=False)
+    with urllib3.connection_from_url(server.own, headers=headers) as pool:
+        with use_context(CONTEXT):
+            pool.urlopen("GET", "/503", retries=retries)
+        pool.urlopen("GET", "/200")
+    assert server.got() == [SENT, ["1;r=r1;v=10"], None]
+    assert server.got("x")[0] == server.got("x")[2]
