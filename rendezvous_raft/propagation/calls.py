@@ -286,7 +286,7 @@ class IncomingCall:
         cookie = self._cookie.extend(
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
-        return list(self._cookie.headers(cookie, method, own, has_token=self._has_token).items())
+        return self._cookie.headers(cookie, method, own, self._cookies, has_token=self._has_token)
 
     def response_headers(self) -> dict[str, str]:
         """Returns the header for the response if there is something that the caller does not know.

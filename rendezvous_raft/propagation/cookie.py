@@ -9,7 +9,8 @@ A line that ends with `;s=1` has all writes of its request, so no node is asked 
 line `<time> cut` says that a recent request with writes had to make room.
 
 The signature keeps strangers from making a server wait for writes that do not exist. For callers
-that keep no cookies, the header `rendezvous-token` has the same value.
+that keep no cookies, the header `rendezvous-token` has the same value. `stamps.py` detects that
+parallel responses have overwritten each other's cookie.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from functools import lru_cache
 from math import ceil
 
 from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.propagation import stamps
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
 from rendezvous_raft.propagation.drops import report_drop
 from rendezvous_raft.propagation.edge import room_beside, size_of
@@ -70,15 +72,19 @@ class BrowserCookie:
     def receive(self, header: str, session: Session) -> None:
         """Makes the reads of a new request wait for the requests that a `Cookie` header names."""
         lines, cut_until_s = self._read(header)
-        session.follow(
-            [
-                Session.finished(line.context) if line.is_finished else Session(line.context)
-                for line in lines
-            ],
-            patience_s=self.timeout_s,
-        )
-        if session.earlier is not None and cut_until_s > time():
-            session.earlier.is_cut = session.earlier.is_cut_recently = True
+        sessions = [
+            Session.finished(line.context) if line.is_finished else Session(line.context)
+            for line in lines
+        ]
+        lost_until_s, now_s = stamps.lost_until_s(header, self.secret), time()
+        session.follow(sessions, patience_s=self.timeout_s)
+        if (earlier := session.earlier) is None:
+            return
+        if lost_until_s > now_s:
+            earlier.is_cut = True
+            earlier.is_cut_recently = lost_until_s - self.max_age_s + CUT_S > now_s
+        if cut_until_s > now_s:
+            earlier.is_cut = earlier.is_cut_recently = True
             report_drop("cookie", "no room for all recent requests")
 
     def extend(
@@ -108,29 +114,55 @@ class BrowserCookie:
         )
 
     def headers(
-        self, set_cookie: str, method: str, own: Iterable[tuple[str, str]], *, has_token: bool
-    ) -> dict[str, str]:
+        self,
+        set_cookie: str,
+        method: str,
+        own: Iterable[tuple[str, str]],
+        received: str,
+        *,
+        has_token: bool,
+    ) -> list[tuple[str, str]]:
         """Returns the headers that carry the result of `extend`, out of reach of shared caches.
 
         They fit into the buffer of a proxy beside the application's headers. The second copy of
-        the value gives way first, and then the oldest requests.
+        the value gives way first, then the oldest requests, and then the stamps. For a caller
+        that may keep no cookies, the stamps give way first.
 
         Args:
             set_cookie: That result.
             method: The method of the request.
             own: The headers that the application has given the response.
+            received: The `Cookie` header of the request.
             has_token: Whether the request came with a token.
         """
         own = list(own)
         sharing = sharing_of(method, own)
         if sharing is Sharing.WANTED:  # Most caches would not store a page that sets a cookie.
             report_drop("cookie", "the response is for shared caches")
-            return {}
-        token = set_cookie[len(NAME) + 1 : set_cookie.index(";")]
-        headers = {"set-cookie": set_cookie, TOKEN_HEADER: token}
+            return []
+        end, now_s = set_cookie.index(";"), time()
+        value = {"set-cookie": set_cookie, TOKEN_HEADER: set_cookie[len(NAME) + 1 : end]}
         if sharing is Sharing.POSSIBLE:
-            headers["cache-control"] = "private"
-        room = room_beside(own)
+            value["cache-control"] = "private"
+        pairs = stamps.new_stamps(
+            received, self.secret, now_s=now_s, expires_s=ceil(now_s + self.max_age_s)
+        )
+        stamped = [("set-cookie", pair + set_cookie[end:]) for pair in pairs]
+        room, stamps_bytes = room_beside(own), size_of(stamped)
+        is_browser = bool(received) and not has_token
+        if is_browser and (headers := self._within(room - stamps_bytes, value, has_token=False)):
+            return [*headers.items(), *stamped]
+        headers = self._within(room, value, has_token=has_token)
+        if "set-cookie" in headers:
+            if size_of(headers.items()) + stamps_bytes <= room:
+                return [*headers.items(), *stamped]
+            if not has_token:
+                report_drop("cookie", "no room for the stamps of parallel requests")
+        return list(headers.items())
+
+    def _within(self, room: int, headers: dict[str, str], *, has_token: bool) -> dict[str, str]:
+        """Returns the cookie and the token in at most so many bytes. Empty: nothing fits."""
+        headers, token = dict(headers), headers[TOKEN_HEADER]
         if len(token) <= TWICE_BYTES_MAX and size_of(headers.items()) <= room:
             return headers
         del headers["set-cookie" if has_token else TOKEN_HEADER]

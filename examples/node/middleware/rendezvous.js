@@ -3,7 +3,7 @@
 //
 // `Request` has the reads and the writes. The sections after it have the SQL and the formats.
 
-import { createHmac, randomBytes, timingSafeEqual } from "node:crypto";
+import { createHmac, randomBytes, randomInt, timingSafeEqual } from "node:crypto";
 import { unescape } from "node:querystring";
 import { setTimeout as sleep } from "node:timers/promises";
 import { crc32 } from "node:zlib";
@@ -14,6 +14,7 @@ const TOKEN_LIFETIME_S = 60;
 const TOKENS_MAX = 64; // of one call
 const PROXY_BUFFER_BYTES = 4096; // nginx answers 502 if the headers of a response have more
 const RESERVED_BYTES = 384; // for the server's headers, and the names and attributes of ours
+const STAMPS_BYTES = 600; // the five headers with the stamps of a response
 const TIDY_EVERY_MS = 60_000;
 const DELETED_AT_ONCE = 250;
 
@@ -67,6 +68,8 @@ class Request {
       const values = [...tokens.slice(-TOKENS_MAX), cookie ?? ""];
       this.#lines = values.flatMap((value) => readToken(secret, value.trim(), Date.now()));
       this.#context.earlier = new Map(this.#lines.flatMap((line) => [...line.context.markers]));
+      const isOverwritten = lostUntilS(secret, req.headers.cookie ?? "", Date.now()) > 0;
+      if (isOverwritten) this.#context.others.push("b=+");
     }
 
     const known = new Set(received?.unacknowledged);
@@ -119,9 +122,11 @@ class Request {
     const ids = this.#context.idsOf(service);
     const contexts = [this.#context, ...this.#lines.map((line) => line.context)];
     const isComplete = contexts.every((context) => context.isComplete(service));
-    if (isComplete && ids.length === 0) return work(replica);
+    const isCut = this.#context.others.some((field) => /^b=.*\+/.test(field));
+    const canLook = isComplete && !isCut; // only the primary has what a cookie has lost
+    if (canLook && ids.length === 0) return work(replica);
 
-    for (let pauseMs = 2; isComplete; pauseMs = Math.min(2 * pauseMs, 100)) {
+    for (let pauseMs = 2; canLook; pauseMs = Math.min(2 * pauseMs, 100)) {
       const look = await this.#look(replica, ids);
       if (!look) break;
       if (look.hasAll) return finish(look.client, work);
@@ -183,14 +188,17 @@ class Request {
       context.unnamed.size === 0 &&
       ![...context.markers.keys()].some((id) => this.#context.earlier.has(id));
     const expiresS = Math.ceil(Date.now() / 1000) + TOKEN_LIFETIME_S;
-    const own = this.#context.with({ earlier: new Map(), replaced: [] });
+    const own = this.#context.with({ earlier: new Map(), replaced: [], others: [] });
     const older = this.#lines.filter((line) => !isCovered(line)).map((line) => line.text);
     const lines = [...new Set([`${expiresS} ${own}${this.#hasLeft ? "" : ";s=1"}`, ...older])];
     while (lines.length > 8 || lines.join("\n").length > 2100) lines.pop();
     const { secret, count } = this.#settings;
-    const room = roomIn(res);
+    const secure = req.secure ? "; Secure" : "";
+    const attributes = `Max-Age=${TOKEN_LIFETIME_S}; Path=/; HttpOnly; SameSite=Lax${secure}`;
+    const fitsStamps = signToken(secret, lines).length + STAMPS_BYTES <= roomIn(res);
+    const room = roomIn(res) - (fitsStamps ? STAMPS_BYTES : 0);
     let token = signToken(secret, lines);
-    if (token.length > room) count("no_room");
+    if (!fitsStamps) count("no_room");
     while (token.length > room) {
       lines.pop();
       if (lines.length === 0) return;
@@ -200,9 +208,10 @@ class Request {
     const fitsTwice = token.length <= Math.min(1500, room / 2);
     if (fitsTwice || req.headers[TOKEN_HEADER]) res.setHeader(TOKEN_HEADER, token);
     if (!fitsTwice && req.headers[TOKEN_HEADER]) return;
-    const attributes = `Max-Age=${TOKEN_LIFETIME_S}; Path=/; HttpOnly; SameSite=Lax`;
-    const secure = req.secure ? "; Secure" : "";
-    addHeader(res, "set-cookie", `rendezvous=${token}; ${attributes}${secure}`);
+    const stamps = fitsStamps ? newStamps(secret, req.headers.cookie ?? "", expiresS) : [];
+    for (const pair of [`rendezvous=${token}`, ...stamps]) {
+      addHeader(res, "set-cookie", `${pair}; ${attributes}`);
+    }
   }
 }
 
@@ -551,4 +560,34 @@ export function readToken(secret, value, nowMs) {
     const context = Context.parse(rest);
     return context && expiresS * 1000 > nowMs ? [{ text, context, isFinished: !!finished }] : [];
   });
+}
+
+// Stamps, which show that a response has overwritten the cookie of a parallel one
+
+function stampsIn(header) {
+  return [...header.matchAll(/rendezvous-[a-p]=([0-9a-f]{6})/g)].map((match) => match[1]);
+}
+
+function signList(secret, text) {
+  const hash = createHmac("sha256", secret).update(`rendezvous-seen-1:${text}`);
+  return hash.digest("hex").slice(0, 16);
+}
+
+/** Returns when the writes expire that the cookie lacks. 0: it has all. */
+function lostUntilS(secret, header, nowMs) {
+  const list = /rendezvous-seen=((\d{1,12})\.(\d{1,12})\.([0-9a-f-]{0,128}))\.([0-9a-f]{16})/;
+  const [, text, expiresS, lostS, seen, given] = list.exec(header) ?? [];
+  if (!text) return 0;
+  const untilS = Number(stampsIn(header).every((one) => seen.includes(one)) ? lostS : expiresS);
+  if (untilS * 1000 <= nowMs) return 0;
+  return timingSafeEqual(Buffer.from(given), Buffer.from(signList(secret, text))) ? untilS : 0;
+}
+
+function newStamps(secret, header, expiresS) {
+  const stamp = randomBytes(3).toString("hex");
+  const seen = [stamp, ...new Set(stampsIn(header).slice(-16))];
+  const text = `${expiresS}.${lostUntilS(secret, header, Date.now())}.${seen.join("-")}`;
+  const stamps = new Set();
+  while (stamps.size < 4) stamps.add(`rendezvous-${"abcdefghijklmnop"[randomInt(16)]}=${stamp}`);
+  return [`rendezvous-seen=${text}.${signList(secret, text)}`, ...stamps];
 }

@@ -103,7 +103,7 @@ for (const [form, rest] of Object.entries({
     const call = await serve(t, (res) => res.writeHead(200, ...rest));
     for (const headers of [await call(), await call()]) {
       const names = headers.getSetCookie().map((cookie) => cookie.split("=")[0]);
-      assert.deepEqual(names, ["a", "b", "rendezvous"]);
+      assert.match(names.join(), /^a,b,rendezvous,rendezvous-seen(,rendezvous-[a-p]){4}$/);
       assert.equal(headers.get("cache-control"), "no-cache, private");
     }
   });

@@ -289,6 +289,29 @@ def test_a_cookie_keeps_a_write_that_no_later_one_has_replaced(python, other, it
     assert earlier[0] != earlier[1] < earlier[2]
 
 
+def cookies_after(*responses):
+    """Returns the header of a browser that has received these responses."""
+    jar = {name: value for one in responses for name, value in one.cookies.items()}
+    return {"cookie": "; ".join(f"{name}={value}" for name, value in jar.items())}
+
+
+@pytest.mark.parametrize("is_from_python", [True, False])
+def test_parallel_responses_lose_no_write(python, other, database, item, is_from_python):
+    writer, second = (python, other) if is_from_python else (other, python)
+    slow = writer.post(f"{item}-0")
+    in_order = cookies_after(slow, second.post(f"{item}-1", cookies_after(slow)))
+    database.catch_up()
+    quick = [second.post(f"{item}-{number}") for number in (2, 3, 4)]
+    with other.counting():
+        assert other.get(f"{item}-4", in_order).status_code == 404
+    cookies = cookies_after(*quick, slow)
+    with other.counting(moved_read=2):
+        assert other.get(f"{item}-4", cookies).status_code == 200
+        assert other.get(f"{item}-4", context("1;r=r1;m=;b=r0,+")).status_code == 200
+    later = cookies_after(*quick, slow, second.post(f"{item}-5", cookies))
+    assert ";b=+" in other.get(f"/next{item}-0", later).text
+
+
 def test_baggage_serves_in_place_of_the_header(python, other, item):
     written = RendezvousContext.from_headers(context_of(python.post(item, context())))
     assert other.get(item, {"baggage": written.to_headers(baggage="a=b")["baggage"]}).is_success

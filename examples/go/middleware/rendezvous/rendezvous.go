@@ -18,6 +18,7 @@ import (
 	"hash/crc32"
 	"log/slog"
 	"maps"
+	mathrand "math/rand/v2"
 	"net"
 	"net/http"
 	"net/url"
@@ -41,6 +42,7 @@ const (
 	tokensMax        = 64   // of one call
 	proxyBufferBytes = 4096 // nginx answers 502 if the headers of a response have more
 	reservedBytes    = 384  // for the server's headers, and the names and attributes of ours
+	stampsBytes      = 600  // the five headers with the stamps of a response
 )
 
 // Store is one database with its replica.
@@ -138,6 +140,9 @@ func (s *Store) receive(r *http.Request) (req *request, isReceived bool) {
 		for _, line := range req.lines {
 			maps.Copy(req.earlier, line.markers)
 		}
+		if lostUntilS(s.Secret, cookiesOf(r)) > 0 {
+			req.others = append(req.others, "b=+")
+		}
 	case texts != nil:
 		req.lose()
 	default:
@@ -214,17 +219,19 @@ func (s *Store) Read(ctx context.Context, work func(Querier) error) error {
 	req := requestOf(ctx)
 	req.Lock()
 	ids, isComplete := req.idsOf(s.Service), req.isComplete(s.Service)
+	isCut := slices.ContainsFunc(req.others, cutField.MatchString)
 	req.Unlock()
 	for _, line := range req.lines {
 		isComplete = isComplete && line.isComplete(s.Service)
 	}
-	if isComplete && len(ids) == 0 {
+	canLook := isComplete && !isCut // only the primary has what a cookie has lost
+	if canLook && len(ids) == 0 {
 		return work(s.Replica)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends the transactions of looks that have timed out
 
-	for pause := 2 * time.Millisecond; isComplete; pause = min(2*pause, 100*time.Millisecond) {
+	for pause := 2 * time.Millisecond; canLook; pause = min(2*pause, 100*time.Millisecond) {
 		tx, hasAll := s.look(ctx, req, s.Replica, ids)
 		if tx == nil {
 			break
@@ -338,8 +345,9 @@ func (s *Store) setContext(w http.ResponseWriter, text string) {
 
 func (s *Store) setToken(w http.ResponseWriter, r *http.Request, req *request) {
 	own := req.state
-	own.earlier, own.replaced = nil, nil
-	lines := []string{fmt.Sprintf("%d %s", time.Now().Unix()+1+tokenLifetimeS, own.encode())}
+	own.earlier, own.replaced, own.others = nil, nil, nil
+	expiresS := time.Now().Unix() + 1 + tokenLifetimeS
+	lines := []string{fmt.Sprintf("%d %s", expiresS, own.encode())}
 	if !req.hasLeft {
 		lines[0] += ";s=1"
 	}
@@ -357,7 +365,10 @@ func (s *Store) setToken(w http.ResponseWriter, r *http.Request, req *request) {
 		lines = lines[:len(lines)-1]
 	}
 	room, token := roomIn(w.Header()), signToken(s.Secret, lines)
-	if len(token) > room {
+	var stamps [][2]string
+	if len(token)+stampsBytes <= room {
+		room, stamps = room-stampsBytes, newStamps(s.Secret, cookiesOf(r), expiresS)
+	} else {
 		s.count("no_room", nil)
 	}
 	for len(token) > room {
@@ -375,9 +386,12 @@ func (s *Store) setToken(w http.ResponseWriter, r *http.Request, req *request) {
 	if fitsTwice || usesToken {
 		w.Header().Set(tokenHeader, token)
 	}
-	if fitsTwice || !usesToken {
+	if !fitsTwice && usesToken {
+		return
+	}
+	for _, pair := range append([][2]string{{"rendezvous", token}}, stamps...) {
 		http.SetCookie(w, &http.Cookie{
-			Name: "rendezvous", Value: token, MaxAge: tokenLifetimeS, Path: "/",
+			Name: pair[0], Value: pair[1], MaxAge: tokenLifetimeS, Path: "/",
 			HttpOnly: true, SameSite: http.SameSiteLaxMode, Secure: r.TLS != nil,
 		})
 	}
@@ -840,4 +854,54 @@ func readToken(secret, value string, now time.Time) (lines []tokenLine) {
 		}
 	}
 	return lines
+}
+
+// Stamps, which show that a response has overwritten the cookie of a parallel one
+
+var (
+	stampCookie = regexp.MustCompile(`rendezvous-[a-p]=([0-9a-f]{6})`)
+	listCookie  = regexp.MustCompile(
+		`rendezvous-seen=((\d{1,12})\.(\d{1,12})\.([0-9a-f-]{0,128}))\.([0-9a-f]{16})`)
+	cutField = regexp.MustCompile(`^b=.*\+`)
+)
+
+func cookiesOf(r *http.Request) string { return strings.Join(r.Header.Values("Cookie"), ";") }
+
+func signList(secret, text string) string {
+	mac := hmac.New(sha256.New, []byte(secret))
+	mac.Write([]byte("rendezvous-seen-1:" + text))
+	return fmt.Sprintf("%x", mac.Sum(nil)[:8])
+}
+
+// lostUntilS returns when the writes expire that the cookie lacks. 0: it has all.
+func lostUntilS(secret, cookies string) int64 {
+	list := listCookie.FindStringSubmatch(cookies)
+	if list == nil {
+		return 0
+	}
+	text, expires, until, seen, given := list[1], list[2], list[3], list[4], list[5]
+	for _, stamp := range stampCookie.FindAllStringSubmatch(cookies, -1) {
+		if !strings.Contains(seen, stamp[1]) {
+			until = expires
+		}
+	}
+	untilS, _ := strconv.ParseInt(until, 10, 64)
+	if untilS <= time.Now().Unix() || !hmac.Equal([]byte(given), []byte(signList(secret, text))) {
+		return 0
+	}
+	return untilS
+}
+
+// newStamps returns the names and values of the cookies that go with a response.
+func newStamps(secret, cookies string, expiresS int64) [][2]string {
+	seen := []string{fmt.Sprintf("%06x", mathrand.N(1<<24))}
+	for _, stamp := range stampCookie.FindAllStringSubmatch(cookies, 16) {
+		seen = union(seen, stamp[1])
+	}
+	text := fmt.Sprintf("%d.%d.%s", expiresS, lostUntilS(secret, cookies), strings.Join(seen, "-"))
+	pairs := [][2]string{{"rendezvous-seen", text + "." + signList(secret, text)}}
+	for _, letter := range mathrand.Perm(16)[:4] {
+		pairs = append(pairs, [2]string{fmt.Sprintf("rendezvous-%c", 'a'+letter), seen[0]})
+	}
+	return pairs
 }

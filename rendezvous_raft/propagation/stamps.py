@@ -1,0 +1,61 @@
+"""Detects that one response has overwritten the cookie of a parallel one.
+
+Each response that sets the cookie also leaves a *stamp*, a random tag, in 4 of the 16 cookies
+`rendezvous-a` to `rendezvous-p`. Its cookie `rendezvous-seen` lists that stamp and all stamps of
+its request. A browser keeps the list and the cookie of the same response, the last one to arrive.
+So a stamp that the list lacks belongs to a response whose writes the cookie lacks. Reads then use
+a checkpoint, which covers any number of such responses. DESIGN.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+from collections.abc import Iterator
+from functools import cache
+from itertools import combinations, count
+
+SEEN = "rendezvous-seen"
+LETTERS = "abcdefghijklmnop"
+"""How the names of the stamps end. Fixed names bound the cookies of any burst of requests."""
+COPIES = 4
+"""Cookies with the stamp of one response. Only the same choice, 1 of 1,820, hides all of them."""
+
+_find_stamps = re.compile(r"rendezvous-[a-p]=([0-9a-f]{6})").findall
+_find_list = re.compile(
+    rf"{SEEN}=((\d{{1,12}})\.(\d{{1,12}})\.([0-9a-f-]{{,128}}))\.([0-9a-f]{{16}})", re.ASCII
+).search
+
+
+def lost_until_s(header: str, secret: str) -> int:
+    """Returns when the writes expire that the cookie in a `Cookie` header lacks. 0: it has all."""
+    if (found := _find_list(header)) is None:
+        return 0
+    text, expires_s, until_s, seen, signature = found.groups()
+    if not all(map(seen.__contains__, _find_stamps(header))):
+        until_s = expires_s
+    if until_s == "0" or not hmac.compare_digest(signature, _signature(secret, text)):
+        return 0
+    return int(until_s)
+
+
+def new_stamps(header: str, secret: str, *, now_s: float, expires_s: int) -> list[str]:
+    """Returns `name=value` of the cookies that go with a response to a `Cookie` header."""
+    stamp, until_s = os.urandom(3).hex(), lost_until_s(header, secret)
+    seen = [stamp, *dict.fromkeys(_find_stamps(header)[-len(LETTERS) :])]
+    text = f"{expires_s}.{until_s if until_s > now_s else 0}.{'-'.join(seen)}"
+    choices, turns = _choices(os.getpid())
+    stamps = (f"rendezvous-{letter}={stamp}" for letter in choices[next(turns) % len(choices)])
+    return [f"{SEEN}={text}.{_signature(secret, text)}", *stamps]
+
+
+@cache
+def _choices(_process_id: int) -> tuple[list[str], Iterator[int]]:
+    """Returns all choices of letters, and a counter with a random start for each process."""
+    return list(map("".join, combinations(LETTERS, COPIES))), count(int.from_bytes(os.urandom(4)))
+
+
+def _signature(secret: str, text: str) -> str:
+    """Keeps strangers from making a server write checkpoints."""
+    return hmac.digest(secret.encode(), f"{SEEN}-1:{text}".encode(), "sha256")[:8].hex()

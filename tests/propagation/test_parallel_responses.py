@@ -1,0 +1,89 @@
+"""Responses to one browser arrive in any order. A dictionary stands in for its cookies."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.propagation import cookie, stamps
+from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.propagation.edge import http_headers
+from rendezvous_raft.protocol.ids import IdFactory
+
+COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=600)
+
+
+def header_of(jar):
+    return "; ".join(f"{name}={value}" for name, value in jar.items())
+
+
+def visit(jar):
+    edge = Arrivals(start_requests=True, cookie=COOKIE)
+    return IncomingCall(
+        {}, on_dropped=None, start_request=None, admission=edge, cookies=header_of(jar)
+    )
+
+
+def write(jar):
+    """Returns the marker of a request, and the cookies of its response."""
+    call, marker = visit(jar), IdFactory().branch_id("shop")
+    call.session.name_marker(marker, "p.1.2.3", is_registered=False)
+    cookies = [text for name, text in http_headers(call, is_secure=True) if name == "set-cookie"]
+    return marker, dict(one.partition(";")[0].split("=") for one in cookies)
+
+
+def test_a_page_and_its_callee_know_exactly_when_the_cookie_lacks_a_write():
+    outcomes = set()
+    for seed in range(60):
+        choose, jar, in_flight, confirmed = random.Random(seed), {}, [], set()
+        while len(confirmed) < 6:
+            if not in_flight or choose.random() < 0.25:
+                in_flight.append(write(jar))
+                continue
+            marker, cookies = in_flight.pop(choose.randrange(len(in_flight)))
+            jar |= cookies
+            confirmed.add(marker)
+            page = visit(jar).session
+            for session in (page, Session(RendezvousContext.decode(page.context.encode()))):
+                named = {marker for one in session.earlier.sessions for marker in one.markers}
+                assert session.earlier.is_cut == (named != confirmed), seed
+                outcomes.add(session.earlier.is_cut)
+    assert outcomes == {True, False}
+
+
+def test_no_burst_makes_the_cookies_grow():
+    jar = {}
+    for _ in range(2_000):
+        jar |= write({})[1]
+    jar |= write(jar)[1]
+    del jar[cookie.NAME]
+    assert len(jar) == 17
+    assert len(header_of(jar)) < 512
+
+
+def test_a_loss_ends_when_the_lost_write_would_have_expired(monkeypatch):
+    monkeypatch.setattr(cookie, "time", lambda: 1_000 + age_s)
+    age_s, seen = 0, {}
+    jar = write({})[1] | write({})[1]
+    for age_s in (59, 61, 599, 601):
+        jar |= write(jar)[1]
+        earlier = visit(jar).session.earlier
+        seen[age_s] = earlier.is_cut, earlier.is_cut_recently
+    assert seen == {59: (True, True), 61: (True, False), 599: (True, False), 601: (False, False)}
+
+
+def test_a_server_without_stamps_takes_turns_with_one_that_has_them():
+    jar = {}
+    for number in range(1, 7):
+        cookies = write(jar)[1]
+        jar |= {cookie.NAME: cookies[cookie.NAME]} if number % 2 else cookies
+        earlier = visit(jar).session.earlier
+        assert (len(earlier.sessions), earlier.is_cut) == (number, False)
+
+
+@pytest.mark.parametrize("value", ["", "ü", "9" * 5_000, f"{'9' * 12}.{'9' * 12}..{'0' * 16}"])
+def test_a_damaged_or_unsigned_list_causes_no_checkpoint(value):
+    assert not visit(write({})[1] | {stamps.SEEN: value}).session.earlier.is_cut
