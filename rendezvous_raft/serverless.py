@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeAlias
 from rendezvous_raft.client import Client, background, evidence
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import wait_margin_s
-from rendezvous_raft.context import RendezvousContext, current_session, use_session
+from rendezvous_raft.context import RendezvousContext, entered_session, use_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.propagation import lambda_events
 from rendezvous_raft.propagation.calls import IncomingCall
@@ -129,7 +129,7 @@ class _Waits:
         left_s = self.invocation.get_remaining_time_in_millis() / 1_000
         self.total_s = self.total_s or left_s
         kept_s = max(min(self.reserve_s * records_left, self.total_s / 2), self.reserve_s)
-        if self.failure is not None and left_s < kept_s * 3 / 4 and current_session() is not None:
+        if self.failure is not None and left_s < kept_s * 3 / 4 and entered_session() is not None:
             # Even the shortest waits add up, and Lambda repeats a batch that runs out of time.
             self.gate.without_evidence(self.failure)
             return

@@ -36,6 +36,8 @@ _HEAD = """\
 standalone = {standalone}
 # With a cluster, a service or region that no monitor has announced is an error.
 strict_names = true
+# Scripts, commands and threads see their own writes too, and pass them on to what they start.
+outside_requests = true
 
 [[receive]]
 # Each call without a context starts a request. Turn this off, and the cookie too, behind another

@@ -45,7 +45,7 @@ from rendezvous_raft.client.transport import (
     AsyncTransport,
     parse_endpoints,
 )
-from rendezvous_raft.context import RequestScope, current_session
+from rendezvous_raft.context import RequestScope, entered_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
@@ -228,7 +228,7 @@ class AsyncClient:
             request_id: None: the request of the context, or a new one.
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        if request_id is None and current_session() is None:
+        if request_id is None and entered_session() is None:
             request_id = self._new_request_id()
         request = pb.RegisterRequestRequest(request_id=find_request(request_id)[0])
         return await self._call(Call(_messages.REGISTER_REQUEST, request, self._timeout_s(timeout)))
@@ -756,7 +756,7 @@ class AsyncClient:
             shard=shard,
             page_size=page_size,
             page_token=page_token,
-            **freshness(current_session(), min_revision, consistency),
+            **freshness(entered_session(), min_revision, consistency),
         )
         return await self._call(Call(_messages.LIST_REQUESTS, request, self._timeout_s(timeout)))
 

@@ -36,7 +36,7 @@ from rendezvous_raft.client.arguments import (
     OnTimeout,
 )
 from rendezvous_raft.client.checks import WAIT_MARGIN_S_MAX, check_names, check_policy
-from rendezvous_raft.context import LOST, Session, current_session
+from rendezvous_raft.context import LOST, Session, entered_session
 from rendezvous_raft.errors import (
     DeadlineExceeded,
     NotFound,
@@ -293,7 +293,7 @@ class Call(Generic[AnswerT, ResultT]):
 
         A context keeps the first identity that it sees, and ignores the revisions of others.
         """
-        session = current_session()
+        session = entered_session()
         if session is None:
             return
         if session is not self.session and not session.cluster_identity:
@@ -371,7 +371,7 @@ def _proven_by_read(revision: int) -> int:
     because the node that answered may lag behind. Only a write proves that its revision covers all
     writes before it.
     """
-    session = current_session()
+    session = entered_session()
     is_known = session is not None and session.min_revision > 0
     return revision if is_known else 0
 
@@ -385,7 +385,7 @@ def missing_context(request_id: str | None, on_missing: OnMissing) -> results.Wa
     check_policy("on_missing", on_missing)
     if on_missing == "raise" or request_id is not None:
         return None
-    session = current_session()
+    session = entered_session()
     has_writes = session is not None and (session.min_revision > 0 or session.has_writes)
     if has_writes or (session is not None and session.unacknowledged != (LOST,)):
         return None

@@ -43,7 +43,7 @@ from rendezvous_raft.client.transport import (
     SyncTransport,
     parse_endpoints,
 )
-from rendezvous_raft.context import RequestScope, current_session
+from rendezvous_raft.context import RequestScope, entered_session
 from rendezvous_raft.errors import DeadlineExceeded, InternalError, InvalidArgument, RendezvousError
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
@@ -226,7 +226,7 @@ class Client:
             request_id: None: the request of the context, or a new one.
             timeout: Timeout of the call with all its retries. None: the client's.
         """
-        if request_id is None and current_session() is None:
+        if request_id is None and entered_session() is None:
             request_id = self._new_request_id()
         request = pb.RegisterRequestRequest(request_id=find_request(request_id)[0])
         return self._call(Call(_messages.REGISTER_REQUEST, request, self._timeout_s(timeout)))
@@ -752,7 +752,7 @@ class Client:
             shard=shard,
             page_size=page_size,
             page_token=page_token,
-            **freshness(current_session(), min_revision, consistency),
+            **freshness(entered_session(), min_revision, consistency),
         )
         return self._call(Call(_messages.LIST_REQUESTS, request, self._timeout_s(timeout)))
 

@@ -33,7 +33,7 @@ from functools import cache, partial
 from typing import Any, Protocol, TypeAlias
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.errors import Overloaded
 from rendezvous_raft.system import clock
@@ -256,7 +256,7 @@ def start_now() -> None:
     both reads and writes.
     """
     if gathering:
-        session = current_session()
+        session = entered_session()
         for batch in tuple(gathering):
             if session is None or session.request_id in batch.request_ids:
                 batch.send_by(0.0)
@@ -400,7 +400,7 @@ def finish_if_late(client: object) -> None:
 
 def offer_summaries(client: object, session: Session | None = None) -> None:
     """Lets a request, by default the current one, send its context with any number of calls."""
-    if (session := session or current_session()) is not None:
+    if (session := session or entered_session()) is not None:
         session.summarise_with(types.MethodType(_summarise, client))
 
 

@@ -17,7 +17,7 @@ from rendezvous_raft.context import (
     REVISION_MAX,
     Session,
     check_cluster_identity,
-    current_session,
+    entered_session,
     process_uses_contexts,
 )
 from rendezvous_raft.errors import InvalidArgument
@@ -39,7 +39,7 @@ def find_request(request_id: str | None) -> tuple[str, Session | None]:
         InvalidArgument: There is neither an argument nor a context. The client never makes up a new
             request here: its branches would belong to a request that nobody waits for.
     """
-    session = current_session()
+    session = entered_session()
     if session is not None and (request_id is None or request_id == session.request_id):
         session.register_deferred()  # The call names the request to a node.
         return session.request_id, session

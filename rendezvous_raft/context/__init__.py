@@ -83,12 +83,12 @@ ResultT = TypeVar("ResultT")
 class _Block:
     """A `with` block in which a session is the current one."""
 
-    __slots__ = ("entered", "is_reported", "outer", "session")
+    __slots__ = ("entered", "is_over", "is_reported", "outer", "session")
 
     def __init__(self, session: Session | None, outer: _Block | None) -> None:
         self.session = session
         self.outer = outer
-        self.is_reported = False
+        self.is_reported = self.is_over = False
         self.entered: Token[_Block | None] | None = None
         """Set when the block has ended, but is still the current one where it was entered."""
 
@@ -99,6 +99,21 @@ class _Switch(_Block):
     __slots__ = ()
 
 
+class _Borrowed(_Block):
+    """The outermost block of a thread. A function says which session it has at the moment."""
+
+    __slots__ = ("_find",)
+
+    def __init__(self, find: Callable[[], Session | None]) -> None:
+        self._find, self.outer, self.entered = find, None, None
+        self.is_reported = self.is_over = False
+
+    @property
+    def session(self) -> Session | None:  # type: ignore[override]
+        return self._find()
+
+
+_outside: Callable[[], Session] | None = None
 _current: ContextVar[_Block | None] = ContextVar("rendezvous_block", default=None)
 _was_used = False
 
@@ -118,7 +133,38 @@ def current_session() -> Session | None:
             break  # Not entered here but inherited, as by a task that outlives the block.
         block.entered = None
         block = _current.get()
-    return None if block is None else block.session
+    return outside_session() if block is None else block.session
+
+
+def entered_session() -> Session | None:
+    """Does what `current_session` does, but returns None for code outside of a request.
+
+    A cluster knows nothing of a session that `is_lasting`, so the clients use this function.
+    """
+    session = current_session()
+    return None if session is None or session.is_lasting else session
+
+
+def outside_session() -> Session | None:
+    """Returns the session of code outside of all blocks. See `instrument/outside.py`."""
+    return None if _outside is None else _outside()
+
+
+def set_outside(find: Callable[[], Session] | None) -> None:
+    """Sets the function behind `outside_session`."""
+    global _outside  # noqa: PLW0603 - a setting of the whole process
+    _outside = find
+
+
+def borrow(find: Callable[[], Session | None]) -> None:
+    """Lets a function choose the session for the rest of this thread, outside of its own blocks."""
+    _current.set(_Borrowed(find))
+
+
+def watch_block() -> Callable[[], bool]:
+    """Returns a function that says whether the caller has left its current request since."""
+    session, block = current_session(), _current.get()
+    return lambda: block is None or block.is_over or block.session is not session
 
 
 def claim_missing_context() -> bool:
@@ -131,14 +177,18 @@ def claim_missing_context() -> bool:
 
 
 def current_context() -> RendezvousContext | None:
-    """Returns the context of the current request, or None outside of a request."""
+    """Returns the context of the current request, or None outside of a request.
+
+    With `outside_requests = true` in the rules, code outside of a request gets the context of a new
+    request that follows its writes.
+    """
     session = current_session()
     return None if session is None else session.context
 
 
 def fold_revision(revision: int, cluster_identity: str = "") -> None:
     """Raises the revision of the current context, if there is one. See `Session.fold`."""
-    session = current_session()
+    session = entered_session()
     if session is not None:
         session.fold(revision, cluster_identity)
 
@@ -255,7 +305,8 @@ def prepare_switch() -> Callable[[Session | None], None]:
     """
     current, block = current_session(), _current.get()
     outer = block.outer if isinstance(block, _Switch) else block
-    if current is not None and outer is block:
+    is_within = outer is block and not isinstance(block, _Borrowed)
+    if current is not None and is_within and not current.is_lasting:
 
         def follow(session: Session | None) -> None:
             if session is not None and session is not current:
@@ -273,7 +324,7 @@ def prepare_switch() -> Callable[[Session | None], None]:
 
 def _end(block: _Block, token: Token[_Block | None]) -> None:
     # Tasks that keep the block must not keep the outer ones, or a chain of tasks would never end.
-    outer, block.outer = block.outer, None
+    outer, block.outer, block.is_over = block.outer, None, True
     current = _current.get()
     if current is block or (isinstance(current, _Switch) and current.outer is block):
         try:
@@ -358,7 +409,7 @@ class RequestScope:
     def __enter__(self) -> Self:
         if self._block is not None:
             raise RuntimeError("a request can be entered only once; call `client.request()` again")
-        self._outer = outer = current_session()
+        self._outer = outer = entered_session()
         if outer is not None and outer.request_id == self.request_id:
             self._session = outer.in_zone(outer.zone if self._zone is None else self._zone)
         else:

@@ -153,6 +153,10 @@ class Session:
     """
 
     __slots__ = ("__weakref__", "_progress", "request_id", "zone")
+    is_lasting = False
+    """Whether it stands for code outside of a request. See `tracking/lasting.py`."""
+    unprotected = ""
+    """Why its reads of replicas are counted, even if they find all its writes. Empty: not at all."""
 
     def __init__(self, context: RendezvousContext, *, is_new: bool = False) -> None:
         self.request_id: str = context.request_id

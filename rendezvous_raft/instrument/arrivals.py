@@ -16,12 +16,13 @@ from weakref import ref
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import OnMissing
 from rendezvous_raft.client.checks import check_policy
-from rendezvous_raft.context import RendezvousContext, Session, current_session, use_session
+from rendezvous_raft.context import RendezvousContext, Session, entered_session, use_session
 from rendezvous_raft.instrument.holds import HeldPaths, Hold
 from rendezvous_raft.propagation import edge, find_context
 from rendezvous_raft.propagation.cookie import BrowserCookie
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.unprotected import Orphan
 
 if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 _ids = IdFactory(now_ms=clock.time_ms)
 _routers: list[ref[Any]] = []
 """Of the clients of the instrumentors, which will register the writes of new requests."""
+_has_received = False
 
 
 @contextmanager
@@ -41,18 +43,30 @@ def receiving(message: object, *, on_missing: OnMissing = "raise") -> Generator[
             `on_timeout` of their rule. `"proceed"`: they do not wait, and the message is counted.
     """
     check_policy("on_missing", on_missing)
-    with use_session(Arrivals(on_missing=on_missing).of_message(message)):
+    if (session := Arrivals(on_missing=on_missing).of_message(message)) is None:
+        evidence.count(evidence.Reason.NO_CONTEXT)
+    with use_session(session):
         yield
 
 
 def new_request() -> Session:
     """Returns the session of a request that begins here."""
+    return Session.private(new_request_id())
+
+
+def has_received() -> bool:
+    """Returns whether a call, a task or a message has arrived in this process."""
+    return _has_received
+
+
+def new_request_id() -> str:
+    """Returns the id of a request that begins here."""
     request_id = _ids.request_id()
     known = [routes.router for one in _routers if (routes := one())] if _routers else []
     if known and (routers := [router for router in known if router and router.map.version]):
         newest = max(routers, key=lambda router: router.map.version)
         request_id = newest.place(request_id, *routers)
-    return Session.private(request_id)
+    return request_id
 
 
 def use_shards_of(*clients: Client | AsyncClient) -> None:
@@ -80,6 +94,8 @@ class Arrivals:
 
     def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
         """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""
+        global _has_received  # noqa: PLW0603 - a fact about the whole process
+        _has_received = True
         for held in self.holds:
             if any(held.matches(re.sub("/+", "/", f"/{path}")) for path in paths):
                 session.register_deferred()  # The hold will ask for each write.
@@ -96,11 +112,13 @@ class Arrivals:
 
     def of_message(self, message: object) -> Session | None:
         """Returns the request of a message. If that is the current one, it learns the context."""
+        global _has_received  # noqa: PLW0603 - a fact about the whole process
+        _has_received = True
         faults: list[str] = []
         context = find_context(message, on_dropped=faults.append)
         if context is None:
             return self._without_context(is_damaged=bool(faults))
-        session = current_session()
+        session = entered_session()
         if session is None or session.request_id != context.request_id:
             return Session(context)
         session.learn(context)
@@ -113,5 +131,4 @@ class Arrivals:
             session = new_request()
             session.note_loss()
             return session
-        evidence.count(evidence.Reason.NO_CONTEXT)
-        return new_request() if self.start_requests else None
+        return Orphan.private(new_request_id()) if self.start_requests else None

@@ -29,7 +29,7 @@ from threading import Lock
 from typing import TYPE_CHECKING, Any, get_type_hints
 
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.instrument import queues, versions
+from rendezvous_raft.instrument import queues, uncovered, versions
 from rendezvous_raft.instrument.imports import after_import, watch_package
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES
@@ -82,16 +82,7 @@ _DRIVERS = {
     "sqlalchemy": "sqlalchemy",
 }
 """The tables whose instrumentors import a library, each with its name on PyPI."""
-_OTHER_DRIVERS = {
-    "postgres": ("aiopg", "pg8000"),
-    "mysql": ("aiomysql", "asyncmy", "mariadb", "mysql.connector"),
-}
-"""The drivers that the table of their database leaves alone."""
-_NOT_COVERED = (
-    "[[%s]] does not cover %s, so its writes are not tracked and its reads do not wait. With"
-    " SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
-)
-SWITCHES = ("register_all", "standalone", "strict_names")
+SWITCHES = ("outside_requests", "register_all", "standalone", "strict_names")
 """The settings before the first table. Each is the default of its variable."""
 
 _log = logging.getLogger(__name__)
@@ -155,9 +146,14 @@ def instrument_process(environ: Mapping[str, str] = os.environ) -> None:
             continue
         for module in INSTRUMENTORS[name][1]:
             after_import(module, instrument)
-        for module in () if "sqlalchemy" in tables else _OTHER_DRIVERS.get(name, ()):
-            after_import(module, partial(_log.warning, _NOT_COVERED, name, module))
+    if inputs.is_switched_on(inputs.PREFIX + "OUTSIDE_REQUESTS", os.environ):
+        after_import("rendezvous_raft.instrument.patcher", _track_outside)
+    uncovered.warn_after_import(tables)
     queues.warn_after_import(tables)
+
+
+def _track_outside() -> None:
+    resolve_name("rendezvous_raft.instrument.outside:OutsideInstrumentor")(()).instrument()
 
 
 def _instrument_once(file: Path, name: str, entries: Any) -> Callable[[], None]:

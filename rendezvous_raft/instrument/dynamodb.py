@@ -23,7 +23,7 @@ from botocore.client import BaseClient
 from botocore.exceptions import ClientError
 
 from rendezvous_raft.client import evidence
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.instrumentor import Instrumentor
 from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.rule import Rule
@@ -312,7 +312,7 @@ class DynamoDbInstrumentor(Instrumentor):
                 local = self._describe(store, table).get("LocalSecondaryIndexes", ())
                 if all(one["IndexName"] != index for one in local):
                     self._warn_once(NOT_CONSISTENT, f"{table}.{index}")
-                    if (session := current_session()) is not None and not session.is_blank:
+                    if (session := entered_session()) is not None and not session.is_blank:
                         evidence.count(evidence.Reason.UNWATCHED_SERVER)
                     return own
             # Libraries such as PynamoDB send False if the application says nothing.

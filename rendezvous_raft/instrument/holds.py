@@ -103,6 +103,7 @@ class Hold:
     def __init__(
         self, session: Session | None, timeout_s: float, *, is_response: bool = False
     ) -> None:
+        session = None if session and session.is_lasting else session  # no cluster knows it
         self._session, self._timeout_s, self._is_response = session, timeout_s, is_response
         self._inherited = frozenset(session.markers if session and is_response else ())
         self._changes = -1

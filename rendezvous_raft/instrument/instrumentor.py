@@ -19,6 +19,7 @@ from contextlib import (
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.arrivals import use_shards_of
 from rendezvous_raft.instrument.cluster import NEEDS_CLUSTER, is_standalone, use_clients
@@ -26,7 +27,7 @@ from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPat
 from rendezvous_raft.instrument.rule import NO_REGIONS, Rule
 from rendezvous_raft.instrument.unmatched import Unmatched
 from rendezvous_raft.system.callers import place_in_application
-from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_tracked, suppress
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.reads import Reader
@@ -72,7 +73,7 @@ class Instrumentor(Patcher):
 
     works_standalone: ClassVar[bool] = False
     """Whether readers can look for markers themselves."""
-    _counts_missing_contexts = True
+    _counts_missing_contexts = _needs_request = True
 
     def __init__(
         self,
@@ -128,6 +129,8 @@ class Instrumentor(Patcher):
         """Returns the rules for data with one of these names. See `active_rules`."""
         names = tuple(names)
         self._unmatched.note(names)
+        if self.reader.observes and names and not self.works_standalone:
+            observations.name_data(names[0].partition("/")[0])  # a table, or a bucket
         return [rule for rule in self.active_rules if any(map(rule.matches, names))]
 
     @property
@@ -146,6 +149,9 @@ class Instrumentor(Patcher):
         Raises:
             NotSupported: There is such a rule. Nothing was written.
         """
+        if (session := current_session()) is not None and session.is_lasting:
+            session.note_loss()  # A script or a migration keeps all its calls.
+            return
         for name in names:
             for rule in self.matching([name]):
                 raise NotSupported(
@@ -160,10 +166,12 @@ class Instrumentor(Patcher):
         Raises:
             RendezvousError: See `WaitBeforeRead.wait`.
         """
+        unprotected.note_read(rules := list(rules), is_replica=True)
         run_now(self.reader.wait(rules, None, is_async=False))
 
     async def wait_async(self, rules: Iterable[Rule]) -> None:
         """See `wait`."""
+        unprotected.note_read(rules := list(rules), is_replica=True)
         await self.reader.wait(rules, None, is_async=True)
 
     @contextmanager

@@ -40,6 +40,7 @@ from rendezvous_raft.instrument.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN, RENEWAL_S
 from rendezvous_raft.tracking.flavors import resolved, run_now
@@ -93,6 +94,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         MongoDbInstrumentor([posts]).instrument()
         ```
     """
+
+    _runs_without_session = True
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
@@ -163,7 +166,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             await _mark(call.writes, error)
             raise
         await self._finish(call.writes)
-        if method.startswith("list_collection") and MARKER_TABLE not in str(named.get("filter")):
+        is_listing = method.startswith("list_collection") and current_session() is not None
+        if is_listing and MARKER_TABLE not in str(named.get("filter")):
             _hide_markers(result)
         return result
 
@@ -187,6 +191,15 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         member = await resolved(original(client, selector, session, *rest, **options))
         call = self._call.get()
         if call is None or call.has_ended:
+            return member
+        request, place = current_session(), call.effects.read
+        if place and self.reader.observes:
+            observations.name_data(".".join(filter(None, place)))
+        if place and (request is None or request.unprotected):
+            is_routed = member.description.server_type in _ROUTERS and getattr(selector, "mode", 0)
+            is_replica = bool(is_routed) or not member.description.is_writable
+            unprotected.note_read(self._rules_for(_address(member), place), is_replica=is_replica)
+        if request is None:
             return member
         if await self._wait(call, client, member, session, selector):
             member = await _primary(client)

@@ -40,8 +40,8 @@ def checkpoint(connection: object) -> None:
     """Makes the readers of this request wait for everything that a primary has committed so far.
 
     Call it after you have found data that another request wrote, or have written with a driver that
-    is not instrumented. It writes a marker without data. It does nothing outside of a request, or
-    in a process that is not instrumented.
+    is not instrumented. It writes a marker without data. Outside of a request, it needs
+    `outside_requests = true` in the rules. It does nothing in a process that is not instrumented.
 
     Args:
         connection: To the primary: a SQL connection, a `Redis`, or a `Database` of pymongo.
@@ -71,6 +71,7 @@ class OrderedInstrumentor(Instrumentor):
     """
 
     works_standalone = True
+    _counts_missing_contexts = _needs_request = False
 
     def __init__(self, rules: Iterable[Rule], **clients: Any) -> None:
         super().__init__(rules, **clients)
@@ -80,6 +81,8 @@ class OrderedInstrumentor(Instrumentor):
         self._whole: dict[str, list[Rule]] = {}
         """The same for servers whose rules do not depend on the names of the data."""
         self._unmatched_servers = Unmatched(self.rules, "servers")
+        self.real_names: dict[str, str] = {}
+        """For each server that was asked, the same text with the real name of its database."""
 
     def instrument(self) -> Self:
         """See `Patcher.instrument`."""
@@ -97,6 +100,18 @@ class OrderedInstrumentor(Instrumentor):
         """Writes a marker for each rule of a connection. Returns False if it has no rule."""
         return False
 
+    def rules_of(self, server: str) -> list[Rule]:
+        """Returns all rules for a server, also if its database is the alias of a pooler."""
+        real = self.real_names.get(server, server)
+        return [rule for rule in self.rules if rule.serves(real)]
+
+    def note_real_name(self, server: str, real: str) -> None:
+        """Notes what a server without a rule has said about itself."""
+        if len(self.real_names) >= SERVERS_MAX:  # The aliases stay, because connections use them.
+            self.real_names = {k: v for k, v in self.real_names.copy().items() if k != v}
+        self.real_names[server] = real
+        self._served, self._whole = {}, {}
+
     def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]:
         """Returns the rules for data with these names on a server. None: it may be any data."""
         if server in self._whole and self._served_by is self.rules and not tracks_any():
@@ -107,8 +122,8 @@ class OrderedInstrumentor(Instrumentor):
         if self._served_by is not self.rules or len(self._served) >= SERVERS_MAX:
             self._served, self._whole, self._served_by = {}, {}, self.rules
         if (served := self._served.get(server)) is None:
-            served = self._served[server] = [one for one in self.rules if one.serves(server)]
-        spellings = [server]
+            served = self._served[server] = self.rules_of(server)
+        spellings = [self.real_names.get(server, server)]
         if served:  # `init` names this machine in both ways
             spellings += (_LOOPBACK.sub(name, server) for name in ("localhost:", "127.0.0.1:"))
         self._unmatched_servers.note([*spellings, *(one.rpartition("/")[0] for one in spellings)])
@@ -143,6 +158,7 @@ class OrderedInstrumentor(Instrumentor):
         session = current_session()
         assert session is not None  # noqa: S101 - hooks run only within a request
         client = self._async_client if is_async else self._client
+        client = None if session.is_lasting else client
         write = Write(client, session, server, origin, is_async=is_async, **details)
         write.add(rules)
         return write

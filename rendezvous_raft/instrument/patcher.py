@@ -19,7 +19,7 @@ from pkgutil import resolve_name
 from typing import Any, ClassVar, Self, TypeAlias
 
 from rendezvous_raft.client.evidence import count_use_without_request
-from rendezvous_raft.context import claim_missing_context, current_session
+from rendezvous_raft.context import claim_missing_context, current_session, entered_session
 from rendezvous_raft.instrument import signatures, versions
 from rendezvous_raft.instrument.imports import after_each_import, forget
 from rendezvous_raft.instrument.rule import Rule
@@ -64,6 +64,10 @@ class Patcher(ABC):
     """Whether `suppress` turns the hooks off."""
     _counts_missing_contexts: ClassVar[bool] = False
     """Whether a call is counted if it belongs to work that has arrived without a context."""
+    _needs_request: ClassVar[bool] = False
+    """Whether the hooks ignore the session of code outside of a request."""
+    _runs_without_session: ClassVar[bool] = False
+    """Whether only `suppress` turns the hooks off."""
     _buried: ClassVar[dict[Hook, Hook]] = {}
     """Removed patches that a later patch of another library still calls, and what they replaced."""
 
@@ -155,6 +159,8 @@ class Patcher(ABC):
         may_skip, is_suppressed = self.is_suppressible, suppressed.get
         runs_always = isinstance(hook, Always)
         is_of_datastore = self._counts_missing_contexts
+        find_session = entered_session if self._needs_request else current_session
+        needs_session = not self._runs_without_session
         names = signatures.required_names(original)
         required = len(names)
         is_decorated = hasattr(original, "__wrapped__")  # A decorator may supply arguments.
@@ -162,7 +168,7 @@ class Patcher(ABC):
             hook = partial(hook.func, *hook.args, **hook.keywords)
 
         def call(*arguments: Any, **options: Any) -> Any:
-            if current_session() is None:
+            if find_session() is None and needs_session:
                 if is_of_datastore and not is_suppressed() and claim_missing_context():
                     count_use_without_request()
                 is_hooked = runs_always

@@ -33,7 +33,7 @@ from typing import Any, get_args
 
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
-from rendezvous_raft.context import CONTEXT_HEADER, current_session, serving
+from rendezvous_raft.context import CONTEXT_HEADER, entered_session, serving
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument import holds, kafka, tasks
 from rendezvous_raft.instrument.arrivals import Arrivals
@@ -137,6 +137,7 @@ class ReceiverInstrumentor(LibraryPatcher):
     """
 
     rule_type = Reception
+    _needs_request = True
     is_suppressible = False  # `suppress` only affects datastores
 
     def __init__(self, rules: Iterable[Reception] = (Reception(),)) -> None:
@@ -234,7 +235,7 @@ def _consume(
 async def _process(
     arrivals: Arrivals, original: Hook, message: Any, *arguments: Any, **options: Any
 ) -> AsyncGenerator[Any]:
-    with serving(arrivals.of_message(message.headers) or current_session()):
+    with serving(arrivals.of_message(message.headers) or entered_session()):
         async with original(message, *arguments, **options) as processed:
             yield processed
 

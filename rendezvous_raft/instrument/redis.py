@@ -65,6 +65,7 @@ from rendezvous_raft.protocol.markers import (
     check_marker_ttl,
 )
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.origins import Origin
@@ -201,15 +202,28 @@ class RedisInstrumentor(OrderedInstrumentor):
 
     def _begin(self, call: _Call) -> Any:
         before, after = follow(call.connection, call.commands)
-        if (session := current_session()) is None or is_suppressed():
+        if is_suppressed():
             return call.send(call.connection)
         call.is_async = isinstance(call.store, redis.asyncio.Redis)
-        steps = self._execute(call, session, Guest(call.connection, before), after)
+        steps = self._execute(call, current_session(), Guest(call.connection, before), after)
         return steps if call.is_async else run_now(steps)
 
-    async def _execute(self, call: _Call, session: Session, guest: Guest, after: Mode) -> Any:
+    async def _execute(
+        self, call: _Call, session: Session | None, guest: Guest, after: Mode
+    ) -> Any:
         effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
         read, written = self._rules_for(guest.server, call.commands, effects)
+        if self.reader.observes:
+            keys = keys_of(call.commands, written=False)
+            prefix, colon, _ = next(iter(keys), "").partition(":")
+            observations.name_data(colon and f"{prefix}:*")  # The rest of a key may be a secret.
+        if session is None or session.unprotected:
+            if not (effects.writes or effects.writes_any):
+                await self._count_read(
+                    call, guest, self.select(guest.server) if effects.reads_any else read
+                )
+            if session is None:
+                return await resolved(call.send(call.connection))
         role, origin, peer = None, "", self._peer(guest)
         if written:
             role = peer.role
@@ -235,6 +249,13 @@ class RedisInstrumentor(OrderedInstrumentor):
         if effects.reads_any:
             result = await self._hide_markers(call, guest, result)
         return result
+
+    async def _count_read(self, call: _Call, guest: Guest, rules: list[Rule]) -> None:
+        """Reports a read that no request protects. See `tracking/unprotected.py`."""
+        # The question may end the connection, and with it a SELECT or a WATCH.
+        if rules and guest.mode is FRESH and not getattr(call.store, "watching", False):
+            await self._role(guest, ROLE_S)
+        unprotected.note_read(rules, is_replica=self._peer(guest).role.is_replica)
 
     async def _hide_markers(self, call: _Call, guest: Guest, result: Any) -> Any:
         prefixes = tuple(Place.of(one).prefix for one in self.rules if one.serves(guest.server))

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import BranchSpec, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
-from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context import Session, entered_session, use_session
 from rendezvous_raft.context.session import is_placeholder
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -33,7 +33,6 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
 from rendezvous_raft.protocol.limits import NAME_BYTES_MAX, REQUIRED_BRANCHES_MAX
 from rendezvous_raft.system import clock
-from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations
 from rendezvous_raft.tracking.budgets import Budget, memory_of
 from rendezvous_raft.tracking.decision import RECENT_S
@@ -163,7 +162,7 @@ class Work:
     async def _expect(self) -> AsyncGenerator[None]:
         from rendezvous_raft.tracking.registrar import Registration  # noqa: PLC0415 - loads gRPC
 
-        if (session := current_session()) is None:
+        if (session := entered_session()) is None:
             yield
             return
         branch_id = _ids.branch_id(self.name)
@@ -184,7 +183,7 @@ class Work:
     async def _perform(self, *, is_async: bool) -> AsyncGenerator[None]:
         from rendezvous_raft.client import background  # noqa: PLC0415 - loads gRPC
 
-        session = current_session()
+        session = entered_session()
         yield
         if session is None or not (jobs := list(filter(self._is_own, _jobs_in(session)))):
             return
@@ -206,9 +205,10 @@ class Work:
 
     @asynccontextmanager
     async def _await(self, *, is_async: bool) -> AsyncGenerator[bool]:
-        session = current_session()
+        session = entered_session()
         if session is not None and observations.is_on():
-            self._observe(session, place_in_application())
+            observations.name_data("")
+            self._observe(session, observations.place_for_later())
             session = None
         yield session is None or await self._wait(session, is_async=is_async)
 

@@ -167,6 +167,8 @@ class _Request:
     def __init__(self, session: Session | None) -> None:
         with use_session(session):
             self._block = _current.get()
+        if self._block is not None:
+            self._block.is_over = False  # it continues in each step
 
     def run(self, step: Callable[..., ResultT], *arguments: object) -> ResultT:
         token = _current.set(self._block)

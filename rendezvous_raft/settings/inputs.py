@@ -33,7 +33,7 @@ VARIABLES = frozenset(
         # The SDK
         *("AUTO", "AUTO_RULES", "ENDPOINTS", "REGION", "STRICT_NAMES", "TIMEOUT"),
         *("COOKIE_SECRET", "PIPELINE", "STANDALONE", "TLS_CA", "TLS_CERT", "TLS_KEY"),
-        *("OBSERVE", "OBSERVE_PIPE", "REGISTER_ALL"),
+        *("OBSERVE", "OBSERVE_PIPE", "OUTSIDE_REQUESTS", "PARENT_MARKERS", "REGISTER_ALL"),
         # The command line
         *("CONFIG", "NO_COLOR", "OUTPUT", "QUIET"),
         # Nodes and monitors

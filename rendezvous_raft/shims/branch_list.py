@@ -21,7 +21,7 @@ from contextlib import contextmanager
 
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.client.results import RequestDescription
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.errors import NotFound, RendezvousError, RequestExpired
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TTL_S, ListedBranch
 from rendezvous_raft.system import clock
@@ -95,7 +95,7 @@ def pause_before(attempt: int) -> None:
 
 def new_entry(branch_id: str) -> ListedBranch:
     """Returns the entry for a branch of the current request, written now."""
-    session = current_session()
+    session = entered_session()
     assert session is not None  # noqa: S101 - the tracker has checked it
     return ListedBranch(branch_id, session.request_id, int(clock.time()))
 

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any
 
 from rendezvous_raft.client import AsyncClient, Client
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.protocol.markers import COMPAT_OVERWRITE_WARNING, MARKER_TABLE, Layout
 from rendezvous_raft.shims.sql_drivers import (
     MISSING_TABLE,
@@ -124,7 +124,7 @@ class SqlShim:
         with transaction.reserve(), ExitStack() as branches:
             track = partial(self._tracker.track, transaction.is_rejected)
             tracked_id = ""
-            if current_session() is not None:
+            if entered_session() is not None:
                 tracked_id = branches.enter_context(track(branch_id=branch_id))
                 branches.enter_context(transaction.explain(tracked_id))
             owner = transaction.begin()
@@ -167,7 +167,7 @@ class AsyncSqlShim:
             async with AsyncExitStack() as branches:
                 track = partial(self._tracker.track, transaction.is_rejected)
                 tracked_id = ""
-                if current_session() is not None:
+                if entered_session() is not None:
                     tracked_id = await branches.enter_async_context(track(branch_id=branch_id))
                     branches.enter_context(transaction.explain(tracked_id))
                 owner = await transaction.begin()

@@ -16,7 +16,7 @@ from typing import Any
 
 from django.db import transaction
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.shims.tracking import WriteTracker
 
 
@@ -25,7 +25,7 @@ def tagged_atomic(
     tracker: WriteTracker, marked: Any, connection: Any, branch_id: str | None
 ) -> Generator[str]:
     """See `SqlShim.tagged`. `marked` is the `SqlTransaction` of the connection."""
-    if current_session() is None:
+    if entered_session() is None:
         with transaction.atomic(using=connection.alias):
             yield ""
         return

@@ -97,6 +97,7 @@ class Needs:
     """
 
     def __init__(self, session: Session, rule: Rule, cluster: Cluster | None, asked: Asked) -> None:
+        cluster = None if session.is_lasting else cluster
         self.session, self._rule, self._cluster, self._asked = session, rule, cluster, asked
         self._prefix = prefix = branch_prefix(rule.service)
         named = session.markers

@@ -10,22 +10,30 @@ import atexit
 import json
 import logging
 import os
+import re
 import sys
 import threading
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from enum import StrEnum
 from functools import cache
 from typing import Any
 
 from rendezvous_raft.client.evidence import optional_counter
+from rendezvous_raft.context import current_session
 from rendezvous_raft.settings import inputs
+from rendezvous_raft.system.callers import place_in_application
 
 VARIABLE = "RENDEZVOUS_OBSERVE"
 PIPE_VARIABLE = "RENDEZVOUS_OBSERVE_PIPE"
 PLACES_MAX = 1_000
 """Places that a process tells apart."""
+NAME_LENGTH_MAX = 60
+"""Of a route, a task or a table. A line has to fit into one write to the pipe."""
+ROUTES_MAX = 20
+"""Routes that a process tells apart for one line and table. A path may contain any name."""
 
 
 class Finding(StrEnum):
@@ -37,6 +45,8 @@ class Finding(StrEnum):
     """It lacked one."""
     UNKNOWN = "unknown"
     """There was no evidence either way."""
+    UNPROTECTED = "unprotected"
+    """A replica was read without the context that names the writes to look for."""
     REFUSED = "refused"
     """A write that cannot be tracked would have raised `NotSupported`."""
 
@@ -47,8 +57,12 @@ Key = tuple[str, str, str]
 _TITLES = {
     Finding.STALE: "Stale reads, whose server lacked a write of their request",
     Finding.UNKNOWN: "Reads without evidence either way",
+    Finding.UNPROTECTED: "Reads of replicas outside of a request, or without its context",
     Finding.REFUSED: "Writes that cannot be tracked, and are refused without --observe",
 }
+_ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
+_data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
+_routes: dict[tuple[str, str], set[str]] = {}
 _log = logging.getLogger(__name__)
 _counts: Counter[Key] = Counter()
 _unsent: Counter[Key] = Counter()
@@ -60,10 +74,21 @@ def is_on() -> bool:
     return VARIABLE in os.environ and inputs.is_switched_on(VARIABLE, os.environ)
 
 
+def name_data(name: str) -> None:
+    """Names the table, collection or keys of the caller's next findings."""
+    _data.set(name)
+
+
+def place_for_later() -> str:
+    """Returns the caller's place with its route and data, for a finding of another thread."""
+    return _described(place_in_application(), _data.get())
+
+
 def note(finding: Finding, service: str, place: str = "", cause: str = "") -> None:
     """Counts a finding. Logs the 1st, the 10th, the 100th and so on at each place. Never blocks."""
-    key = finding.value, service, place
     with _lock:
+        place = place and _described(place, "" if finding is Finding.REFUSED else _data.get())
+        key = finding.value, service, place
         if key not in _counts and len(_counts) >= PLACES_MAX:
             key = finding.value, service, "other places"
         _counts[key] += 1
@@ -95,10 +120,12 @@ def summary(counts: Mapping[Key, int]) -> str:
     totals: Counter[str] = Counter()
     for (finding, _, _), count in counts.items():
         totals[finding] += count
-    reads = totals.total() - totals[Finding.REFUSED]
+    reads = totals.total() - totals[Finding.REFUSED] - totals[Finding.UNPROTECTED]
     lines = [
         f"Rendezvous observed {totals[Finding.STALE]} stale reads among {reads} after a write."
     ]
+    if unjudged := totals[Finding.UNKNOWN] + totals[Finding.UNPROTECTED]:
+        lines.append(f"It could not judge {unjudged} reads, which may have been stale too.")
     if not reads:
         lines.append(
             "Check `servers` and `start_requests` in the rules, and run `rendezvous doctor`."
@@ -109,6 +136,22 @@ def summary(counts: Mapping[Key, int]) -> str:
             rows = sorted((-n, key[1], key[2]) for key, n in counts.items() if key[0] == finding)
             lines += (f"{-n:8}  {service and f'{service}  '}{place}" for n, service, place in rows)
     return "".join(f"{line}\n" for line in lines)
+
+
+def _described(place: str, data: str) -> str:
+    """Returns a place with the route or task of the current request, and the data that it reads."""
+    session, work = current_session(), ""
+    if session is not None and session.task:
+        work = f"task {session.task[-NAME_LENGTH_MAX:]}"
+    elif session is not None and session.paths:
+        work = "route " + _ID_IN_PATH.sub("*", session.paths[0][:1_000])[:NAME_LENGTH_MAX]
+        if len(_routes) >= PLACES_MAX:
+            _routes.clear()
+        if len(known := _routes.setdefault((place, data), set())) < ROUTES_MAX:
+            known.add(work)
+        work = work if work in known else "other routes"
+    text = "  ".join(filter(None, (place, work, data and f"reads {data[:NAME_LENGTH_MAX]}")))
+    return "".join(one if one.isprintable() else "?" for one in text)  # callers choose the path
 
 
 def _send() -> None:

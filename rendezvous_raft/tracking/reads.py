@@ -176,7 +176,7 @@ class Reader:
         earlier = session.earlier.sessions if session.earlier else ()
         requests = [one for one in (session, *earlier) if not one.is_blank]
         if source is None:
-            place = place_in_application()
+            place = observations.place_for_later()
             _observe_at_node(self._clusters[False], requests, rule, place)
             return
         all_needs = [Needs(one, rule, None, session.reads.asked) for one in requests]

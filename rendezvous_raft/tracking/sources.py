@@ -126,6 +126,8 @@ class Witness:
             if not self._lasts or len(self.found) > LOOK_MAX or self.foreign:
                 self.found = set()
             self.foreign, self.settled = set(), {}
+        elif session.is_lasting and len(self.found) + len(self.foreign) > 2 * LOOK_MAX:
+            self.found, self.foreign = set(), set()
 
 
 class Snapshot:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.errors import (
     InvalidArgument,
     RendezvousError,
@@ -123,13 +123,13 @@ class WaitBeforeRead:
 
 
 def _is_blank() -> bool:
-    return (session := current_session()) is not None and session.is_blank
+    return (session := entered_session()) is not None and session.is_blank
 
 
 @contextmanager
 def _accepting_absence() -> Generator[None]:
     """Ends a wait for a request that the cluster does not hold, if it cannot have open writes."""
-    session = current_session()
+    session = entered_session()
     names_writes = session is not None and bool(session.unacknowledged)
     try:
         yield

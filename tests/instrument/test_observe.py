@@ -57,8 +57,8 @@ os._exit(0)
 SUMMARY = """\
 Rendezvous observed 4 stale reads among 7 after a write.
 Stale reads, whose server lacked a write of their request:
-       3  shop  shop.py:10 in place
-       1  shop  shop.py:14 in show
+       3  shop  shop.py:10 in place  route /*
+       1  shop  shop.py:14 in show  route /*
 """
 RUN = [sys.executable, "-m", "rendezvous_raft", "run", "--observe"]
 

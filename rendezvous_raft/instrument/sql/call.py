@@ -21,7 +21,7 @@ from functools import partial
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql import notes, prepared, statements
+from rendezvous_raft.instrument.sql import aliases, notes, prepared, statements
 from rendezvous_raft.instrument.sql.aside import ALREADY_FAILED, Aside
 from rendezvous_raft.instrument.sql.link import Link, Peer, Status
 from rendezvous_raft.instrument.sql.lookout import Lookout
@@ -30,8 +30,9 @@ from rendezvous_raft.instrument.sql.privileges import Doubt
 from rendezvous_raft.instrument.sql.state import Outcome
 from rendezvous_raft.instrument.sql.statements import DATA_STEPS, Statement, Step
 from rendezvous_raft.instrument.sql.tracked import Owner
-from rendezvous_raft.protocol.markers import BESIDE
+from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import error_code
+from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import Snapshot
@@ -42,6 +43,7 @@ READ_ONLY = {"25006", 1290, 1792, 1836}
 VARIABLES_MAX = 100
 """Custom variables of one connection that a moved read copies."""
 _TOO_MANY = frozenset({statements.HIDDEN})
+_FILLS_TABLE = frozenset({"refresh", "truncate"})
 _SECOND_PHASE = {Step.COMMIT_PREPARED, Step.ROLLBACK_PREPARED}
 
 
@@ -68,7 +70,9 @@ class Call:
         self.tracked = owner.tracked(link)
         self._owner, self._link, self._state = owner, link, self.tracked.state
         self._session = None if is_suppressed() else current_session()
+        self._text = ""
         if isinstance(statement, str):
+            self._text = statement
             scan = statements.skim if self._session is None else statements.describe
             statement = scan(statement, is_mysql=link.dialect.is_mysql)
         self._statement = statement
@@ -102,10 +106,17 @@ class Call:
         await self._settle()
         state.has_seal = False
         is_usable = self._link.status() not in {Status.FAILED, Status.LOST}
-        if self._session is not None and is_usable:
+        if is_usable and (self._session is not None or not is_suppressed()):
             self._link.is_preparing = True
             try:
-                await self._prepare(statement, self._session)
+                if self.tracked.may_be_alias:
+                    await aliases.resolve(self._owner, self.tracked, self._aside)
+                if self._owner.reader.observes:
+                    observations.name_data(statements.first_table(self._text))
+                if self._session is not None:
+                    await self._prepare(statement, self._session)
+                if statement.reads and (self._session is None or self._session.unprotected):
+                    await self._count_read(statement)
             except BaseException:
                 self._link.is_preparing = False
                 if not state.is_open:
@@ -171,12 +182,13 @@ class Call:
         """Makes a write without data. Returns False if no rule is for the connection."""
         server = self.tracked.address.server
         async with self:
+            await aliases.resolve(self._owner, self.tracked, self._aside)
             if self._session is not None and (rules := self._owner.select(server)):
                 write = await self._new_write(rules)
                 write.add(rules)
                 await self._aside.insert_now(write)
                 await write.confirm_async()
-        return any(rule.serves(server) for rule in self._owner.rules)
+        return bool(self._owner.rules_of(server))
 
     # Before the call
 
@@ -215,6 +227,9 @@ class Call:
         writes = bool(reach.written) and not await self._aside.is_read_only(
             in_doubt=not has_changed
         )
+        if writes and session.is_lasting and not await self._can_track_outside(statement):
+            session.note_loss()
+            writes, self._is_lazy = False, True
         is_lazy = self._is_lazy
         self._is_lazy |= writes or statement.only_step is not Step.QUERY
         if reach.read and not has_waited:
@@ -232,6 +247,27 @@ class Call:
                 await doubt.prepare(self._aside, is_pooled=self.tracked.peer.witness.is_pooled)
         if self.tracked.writes and is_within and statement.only_step is Step.UNKNOWN:
             await self._aside.seal()
+
+    async def _can_track_outside(self, statement: Statement) -> bool:
+        """Returns False for the writes of a migration, which may lack or drop our table."""
+        if Step.DEFINITION in statement.steps and _FILLS_TABLE.isdisjoint(statement.words):
+            return False
+        return (await self._aside.facts()).may_mark
+
+    async def _count_read(self, statement: Statement) -> None:
+        """Reports a read that no request protects. See `tracking/unprotected.py`."""
+        aside = self._aside
+        if not (rules := self._owner.select(self.tracked.address.server)):
+            return
+        if self._text and self._session is None:  # it was only skimmed
+            statement = statements.describe(self._text, is_mysql=aside.dialect.is_mysql)
+        if not statement.reads or Step.QUERY not in statement.steps:
+            return
+        facts = await aside.facts()
+        is_replica = facts.is_read_only or facts.is_subscriber
+        if is_replica and not all(rule.is_whole for rule in rules):
+            rules = list((await aside.catalog.reach(statement, rules, aside.ask)).read)
+        unprotected.note_read(rules, is_replica=is_replica)
 
     async def _begin(self, rules: Sequence[Rule], session: Session) -> None:
         tracked = self.tracked
@@ -295,6 +331,8 @@ class Call:
         tracked, step = self.tracked, statement.only_step
         if Step.DEFINITION in statement.steps:
             self._aside.catalog.forget_names()
+            if not statement.words.isdisjoint((MARKER_TABLE, "schema", "database", "owned")):
+                self._aside.catalog.forget_facts()  # Our table may have come or gone.
         may_set = step is not Step.QUERY or statement.keeps_state or "set_config" in statement.words
         if statement.variables and may_set:
             variables = tracked.peer.variables | statement.variables

@@ -135,7 +135,7 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     def whole_rules(self, server: str) -> list[Rule] | None:
         """Returns the rules of a server, or None if one of them has patterns."""
-        rules = [rule for rule in self.rules if rule.serves(server)]
+        rules = self.rules_of(server)
         return rules if all(rule.is_whole for rule in rules) else None
 
     def closed(self, connection: object) -> None:

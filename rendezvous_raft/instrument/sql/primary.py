@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.instrument.rule import Rule
-from rendezvous_raft.instrument.sql import statements
+from rendezvous_raft.instrument.sql import aliases, statements
 from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.following import MysqlReplica, PostgresReplica, Proof
 from rendezvous_raft.instrument.sql.link import Address, Link, Status
@@ -223,6 +223,8 @@ class Move:
         link, tracked, aside = self._link, self._tracked, self._aside
         if self._statement.only_step is not Step.QUERY or tracked.writes or not aside.is_free():
             return ()
+        if tracked.may_be_alias:
+            await aliases.resolve(self._owner, tracked, aside)
         rules = self._owner.select(tracked.address.server)
         is_within = tracked.state.is_open or not link.has_autocommit()
         if rules and not (is_within and await aside.is_fixed()):
@@ -282,7 +284,7 @@ class Move:
         routes = {
             one: known.get((own, one)) or known.setdefault((own, one), Route())
             for server, one in addresses.items()
-            if server != own.server and rule.serves(server)
+            if server != own.server and rule in self._owner.rules_of(server)
         }
 
         def rank(one: Address) -> tuple[float, bool, bool]:

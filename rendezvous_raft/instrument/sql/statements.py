@@ -114,11 +114,28 @@ def skim(text: str, *, is_mysql: bool) -> Statement:
     return describe(text, is_mysql=is_mysql)
 
 
+def first_table(text: str) -> str:
+    """Returns the first name after a FROM, for reports. Never returns a part of a literal.
+
+    Example:
+        >>> first_table('SELECT extract(year FROM day) FROM "shop"."orders" JOIN items USING (id)')
+        'shop.orders'
+    """
+    names = (found["table"] for found in _TABLE.finditer(text))
+    return re.sub('["`]', "", next(filter(None, names), ""))
+
+
 def _set(words: str) -> frozenset[str]:
     return frozenset(words.split())
 
 
 _PLAIN = re.compile(r"\s*(?:(select)|insert|update|delete)\b", re.IGNORECASE)
+_TABLE = re.compile(
+    r"""'(?:[^'\\]|\\.)*+'?|"[^"]*+"?|(\$\w*+\$).*?(?:\1|$)|--[^\n]*|/\*.*?(?:\*/|$)"""
+    r"|\b(?:extract|substring|trim)\s*\([^()']*+|\bdistinct\s+from\b"
+    r"""|\bfrom\s+(?P<table>(?:[\w$.]|"[^"]*+"|`[^`]*+`)++)""",
+    re.IGNORECASE | re.DOTALL,
+)
 _SOME_QUERY = Statement((Step.QUERY,), reads=True)
 _SOME_CHANGE = Statement((Step.CHANGE,))
 _VERBS = {

@@ -29,11 +29,14 @@ class Owner(Protocol):
     rules: tuple[Any, ...]
     reader: Reader
     pooled: set[str]
+    real_names: dict[str, str]
 
     @property
     def active_rules(self) -> list[Rule]: ...
     def matching(self, names: Iterable[str]) -> list[Rule]: ...
     def select(self, server: str, names: Iterable[str] | None = None) -> list[Rule]: ...
+    def rules_of(self, server: str) -> list[Rule]: ...
+    def note_real_name(self, server: str, real: str) -> None: ...
     def whole_rules(self, server: str) -> list[Rule] | None: ...
     def tracked(self, link: Link) -> Tracked: ...
     def catalog(self, dialect: Dialect, address: Address) -> Catalog: ...
@@ -59,14 +62,18 @@ class Tracked:
         """Whether one of the writes is more than the call of a routine, which may only read."""
         self.rules: Sequence[Rule] | None = None
         """Those of its server, if all are for the whole database."""
+        self.may_be_alias = True
+        """Whether `aliases.resolve` has yet to see it."""
         self.is_in_call = False
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
         """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
 
     def is_settled(self, owner: Owner) -> bool:
-        """Returns whether no read on this connection has anything to wait for."""
+        """Returns whether no read on this connection has anything to wait for, or to count."""
         session = current_session()
-        if session is None or owner.reader.is_idle(session):
+        if session is None or session.unprotected:
+            return False
+        if owner.reader.is_idle(session):
             return True
         if prepared.pending and any(one in prepared.pending for one in session.markers):
             return False  # anybody may have committed it since the last read
@@ -86,7 +93,7 @@ class Tracked:
         state = self.state
         if self.rules is None or state.is_open or state.isolation or self.writes or self.due:
             return False
-        if state.for_next:
+        if state.for_next or self.may_be_alias:
             return False
         return statements.describe(text, is_mysql=is_mysql).is_plain_query and self.is_settled(
             owner

@@ -89,7 +89,7 @@ def _load_job(arrivals: Arrivals, original: Hook, data: bytes, *, deserializer: 
     if (run := _run.get()) is not None:
         run.data = data
         fields = jobs.own_fields(found) | {jobs.AT_END: found.get(jobs.AT_END)}
-        run.blocks.enter_context(jobs.running(arrivals, fields))
+        run.blocks.enter_context(jobs.running(arrivals, fields, name=job[0]))
     return job
 
 

@@ -12,7 +12,7 @@ from functools import wraps
 from inspect import signature
 from typing import Any
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
@@ -91,10 +91,11 @@ def _build_tracer(arrivals: Arrivals, original: Hook, *arguments: Any, **options
     trace = original(*arguments, **options)
     if options.get("eager"):  # It runs within its caller.
         return trace
+    name = arguments[0] if arguments else options.get("name")
 
     @wraps(trace)
     def trace_in_request(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        with jobs.running(arrivals, _headers(request)):
+        with jobs.running(arrivals, _headers(request), name=name):
             return trace(uuid, args, kwargs, request)
 
     return trace_in_request
@@ -117,7 +118,7 @@ def _report_end(_: object, original: Hook, backend: object, *arguments: Any, **o
 
 def _report_failure(arrivals: Arrivals, original: Hook, *arguments: Any, **options: Any) -> Any:
     """The main process reports a task that was killed or rejected, and calls its `link_error`."""
-    if current_session() is not None:
+    if entered_session() is not None:
         return _report_end(arrivals, original, *arguments, **options)
     request = signature(original).bind(*arguments, **options).arguments.get("request")
     fields = jobs.own_fields(getattr(request, "headers", None) or {})

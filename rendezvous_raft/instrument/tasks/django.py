@@ -110,7 +110,7 @@ def _fields(row: Any) -> dict[str, Any]:
 
 
 def _run_task(arrivals: Arrivals, original: Hook, worker: object, db_task_result: Any) -> Any:
-    with jobs.running(arrivals, _fields(db_task_result)):
+    with jobs.running(arrivals, _fields(db_task_result), name=db_task_result.task_path):
         return original(worker, db_task_result)
 
 

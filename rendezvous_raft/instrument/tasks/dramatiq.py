@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
-from rendezvous_raft.context import current_session
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.tasks import jobs
@@ -39,9 +39,10 @@ def _before(
 ) -> Any:
     if signal == "process_message":
         _end_task()  # if an error has kept the last message from being settled
-        if current_session() is None:  # An eager broker runs a task within its caller.
+        if entered_session() is None:  # An eager broker runs a task within its caller.
             _task.set(task := ExitStack())
-            task.enter_context(jobs.running(arrivals, jobs.own_fields(rest[0].options)))
+            fields = jobs.own_fields(rest[0].options)
+            task.enter_context(jobs.running(arrivals, fields, name=rest[0].actor_name))
     original(broker, signal, *rest, **options)
     if signal in _SETTLED and (settled := _task.get()) is not None:
         settled.enter_context(jobs.bookkeeping())

@@ -89,7 +89,7 @@ def _execute(
     # Each task has a separate class, so there is no common method to replace.
     task.execute = partial(jobs.as_application, None, task.execute)
     try:
-        with jobs.running(arrivals, getattr(task, _STORED)), jobs.bookkeeping():
+        with jobs.running(arrivals, getattr(task, _STORED), name=task.name), jobs.bookkeeping():
             return original(huey, task, *rest, **options)
     finally:
         del task.execute

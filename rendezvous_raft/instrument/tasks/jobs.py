@@ -32,6 +32,7 @@ from rendezvous_raft.context import (
     Session,
     current_session,
     serving,
+    use_session,
 )
 from rendezvous_raft.context.lineage import UNREPORTED, Lineage
 from rendezvous_raft.context.session import EARLIER_PATIENCE_S
@@ -48,6 +49,8 @@ RESULT_DELAY_S_MAX = 2.0
 """How long a task waits for its registrations before it reports its end."""
 MARKERS_BYTES_MAX = 100_000
 """Room in `ALL_MARKERS`, for about 2,500 markers. A frame of RabbitMQ has 128 KiB."""
+ENDS_MAX = 1_000
+"""Ends of tasks that code outside of a request remembers."""
 CONTEXT = CONTEXT_HEADER_JMS
 """The field of a task with the context of its sender."""
 ALL_MARKERS = "rendezvous_markers"
@@ -82,6 +85,11 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
         other = None
     if other is not None and not (session.markers or session.unnamed):
         return kept
+    if other is not None and session.is_lasting:  # The task stays in its request.
+        markers_of_process, session = session.context.lineage, Session(other)
+        session.learn(RendezvousContext(other.request_id, lineage=markers_of_process))
+        with use_session(session):
+            return fields_to_send(blocks_loop=blocks_loop)
     context = context_to_send(blocks_loop=blocks_loop)
     assert context is not None  # noqa: S101 - there is a request
     if other is not None and (markers := _markers_of_other(other)):
@@ -107,19 +115,22 @@ def own_fields(carrier: Fields) -> dict[str, Any]:
 
 
 def running(
-    arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()
+    arrivals: Arrivals, fields: Fields, after: Iterable[object] = (), *, name: object = ""
 ) -> AbstractContextManager[object]:
     """Returns the block in which a task runs, with all that follows from its end. See `arrive`."""
-    return serving(arrive(arrivals, fields, after))
+    return serving(arrive(arrivals, fields, after, name=name))
 
 
-def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> Session | None:
+def arrive(
+    arrivals: Arrivals, fields: Fields, after: Iterable[object] = (), *, name: object = ""
+) -> Session | None:
     """Returns the request of a task. Never raises for what the fields contain.
 
     Args:
         arrivals: Decides about a task without a readable context.
         fields: The task's fields. With `AT_END`, it has run before, and needs its own writes.
         after: The context at the end of each task that it depends on. None: it is not known.
+        name: The name of the task in its queue.
     """
     context = _context_in(fields) if fields.get(ALL_MARKERS) else None
     session = Session(context) if context else arrivals.of_message(fields)
@@ -131,6 +142,8 @@ def arrive(arrivals: Arrivals, fields: Fields, after: Iterable[object] = ()) -> 
             _learn(session, end)
         elif markers := _markers_of_other(end):
             session.learn(RendezvousContext(session.request_id, lineage=markers))
+    if session is not None and name:
+        session.task = str(name)
     return session
 
 
@@ -161,6 +174,8 @@ def learn_end(task_id: object, text: object) -> None:
     if (session := current_session()) is not None:
         known, end = _learned.setdefault(session, set()), hash(f"{task_id} {text}")
         if end not in known:
+            if session.is_lasting and len(known) >= ENDS_MAX:
+                known.clear()
             known.add(end)
             _learn(session, RendezvousContext.decode(text))
 
@@ -229,10 +244,14 @@ def _markers_of_other(context: RendezvousContext) -> Lineage | None:
 
 def _learn(session: Session, end: RendezvousContext | None) -> None:
     if end is None:
-        if not session.is_private:  # or it asks for the task of another request
+        if session.is_lasting:
+            session.note_loss()
+        elif not session.is_private:  # or it asks for the task of another request
             session.forget_revision()
             if is_standalone():
                 evidence.count(evidence.Reason.NO_CONTEXT)
+    elif session.is_lasting:
+        session.learn(end)
     elif end.request_id == session.request_id:
         if end.lineage or has_writes(end):
             session.learn(end)

@@ -104,7 +104,7 @@ def _run(arrivals: Arrivals, job: Any, work: Callable[[], Any], *, is_over: bool
         ends = [fields.get(_AFTER + one) or _end_of(job, one) for one in others]
         if is_over:  # The process that knew what the job has written is gone.
             ends.append(None)
-        setattr(job, _SESSION, jobs.arrive(arrivals, fields, after=ends))
+        setattr(job, _SESSION, jobs.arrive(arrivals, fields, after=ends, name=_name_of(job)))
     with use_session(getattr(job, _SESSION)):
         try:
             return work()
@@ -133,6 +133,13 @@ def _store_end(job: Any) -> None:
 def _end_of(job: Any, job_id: str) -> object:
     with jobs.bookkeeping():
         return job.connection.hget(job.key_for(job_id), jobs.AT_END)
+
+
+def _name_of(job: Any) -> object:
+    try:
+        return job.func_name
+    except Exception:  # noqa: BLE001 - RQ reports a job that it cannot load
+        return ""
 
 
 def _ask_for_end(has_ended: Callable[[Any], object]) -> Hook:

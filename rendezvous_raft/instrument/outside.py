@@ -1,0 +1,198 @@
+"""Gives a session to code outside of requests, and to the threads and processes that code starts.
+
+`outside_requests = true` in the file of rules turns this on.
+
+| the code | its session |
+|---|---|
+| outside of a request, in any thread | one `LastingSession` for the whole process |
+| a thread that a request starts | that request while it lasts, then only its markers |
+| a child process | its own, with the committed markers of the code that has started it |
+| a function in a pool of processes | the same, of the code that has submitted it |
+
+Nobody can tell a thread that sends one mail from a worker that will serve all users. So neither
+keeps the request, and the reads of both are counted once it has ended.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from inspect import signature
+from typing import Any, Self
+
+from rendezvous_raft import context
+from rendezvous_raft.context import Session, current_session, use_session
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.instrument import arrivals, uncovered
+from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
+
+VARIABLE = "RENDEZVOUS_PARENT_MARKERS"
+"""Passes markers to a child process."""
+MARKERS_BYTES_MAX = 30_000
+"""Linux refuses to start a process with a variable of more than 128 KiB."""
+DAEMON_S = 60.0
+"""How long a daemon thread shares a request that lasts, such as a websocket."""
+_INHERITED = "_rendezvous_markers"
+"""The attribute of a `multiprocessing.Process` that does the same as `VARIABLE`."""
+
+
+class OutsideInstrumentor(LibraryPatcher):
+    """Tracks code outside of requests. See `LibraryPatcher`."""
+
+    is_suppressible = False  # `suppress` only affects datastores
+
+    def libraries(self) -> Mapping[str, Library]:
+        """See `LibraryPatcher.libraries`."""
+        pool = "multiprocessing.pool:Pool"
+        hooks: dict[str, Hook] = {
+            "threading:Thread.start": _start_thread,
+            "subprocess:Popen._execute_child": _execute_child,
+            "multiprocessing.process:BaseProcess.start": _start_process,
+            "multiprocessing.process:BaseProcess._bootstrap": Always(_enter_process),
+            "concurrent.futures.process:ProcessPoolExecutor.submit": _submit_to_executor,
+        }
+        for method in ("apply_async", "_map_async", "imap", "imap_unordered"):
+            hooks[f"{pool}.{method}"] = _submit
+        return {"threads": Library("0", hooks)}
+
+    def instrument(self) -> Self:
+        """See `LibraryPatcher.instrument`."""
+        if not self._additions:
+            text = os.environ.pop(VARIABLE, "")
+            # A spawned process may load this module only when it runs its function.
+            if find := getattr(sys.modules.get("multiprocessing"), "current_process", None):
+                text = getattr(find(), _INHERITED, text)
+            context.set_outside(_decoded(text).swept)
+        return super().instrument()
+
+    def uninstrument(self) -> None:
+        """See `Patcher.uninstrument`."""
+        context.set_outside(None)
+        super().uninstrument()
+
+
+def _serves_others() -> bool:
+    return arrivals.has_received() or uncovered.has_server()
+
+
+def _requests_behind(session: Session | None) -> tuple[Session, ...]:
+    if session is None:
+        return ()
+    return (*session.earlier.sessions, session) if session.earlier else (session,)
+
+
+# Threads
+
+
+class _Loan:
+    """Returns the session of a thread that a request has started."""
+
+    def __init__(self, request: Session, *, is_daemon: bool) -> None:
+        self._session, self._is_over = request, context.watch_block()
+        self._until_s = clock.monotonic() + DAEMON_S if is_daemon else math.inf
+
+    def __call__(self) -> Session:
+        session = self._session
+        if isinstance(session, LastingSession):
+            return session.swept()
+        if session.has_ended or self._is_over() or clock.monotonic() >= self._until_s:
+            markers = committed_markers(_requests_behind(session))
+            self._session = LastingSession(arrivals.new_request_id, markers, lambda: True)
+            self._is_over = bool  # releases the request
+        return self._session
+
+
+def _start_thread(original: Hook, thread: Any) -> Any:
+    session = current_session()
+    is_ours = getattr(thread, "_name", "rendezvous").startswith("rendezvous")
+    if session is None or session is context.outside_session() or is_ours:
+        return original(thread)
+    loan, run = _Loan(session, is_daemon=thread.daemon), thread.run
+    had_own = "run" in vars(thread)
+
+    def restore() -> None:
+        if vars(thread).get("run") is run_with_loan:  # another library may have wrapped it since
+            del thread.run
+            if had_own:
+                thread.run = run
+
+    def run_with_loan(*_: object) -> Any:  # Sentry's wrapper passes the thread
+        restore()
+        context.borrow(loan)
+        return run()
+
+    thread.run = run_with_loan
+    try:
+        return original(thread)
+    except RuntimeError:  # it has not started
+        restore()
+        raise
+
+
+# Processes
+
+
+def _encoded() -> str:
+    """Returns the markers for a child. Its parent may wait for it within an open transaction."""
+    session = current_session()
+    markers = tuple(committed_markers(_requests_behind(session)).items())
+    return (
+        Lineage(markers, session.unnamed).encode(MARKERS_BYTES_MAX) if session and markers else ""
+    )
+
+
+def _decoded(text: str, serves_others: Callable[[], bool] = _serves_others) -> LastingSession:
+    lineage = Lineage.decode(text) or Lineage()
+    session = LastingSession(arrivals.new_request_id, dict(lineage.markers), serves_others)
+    if lineage.unnamed:
+        session.note_loss()
+    return session
+
+
+def _execute_child(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    if not (text := _encoded()):
+        return original(*arguments, **options)
+    call = signature(original).bind(*arguments, **options)
+    given = call.arguments.get("env", {})
+    environ = os.environ if given is None else given
+    if "RENDEZVOUS_AUTO" in map(os.fsdecode, environ):  # Any other child is not instrumented.
+        call.arguments["env"] = {**environ, VARIABLE: text}
+    return original(*call.args, **call.kwargs)
+
+
+def _start_process(original: Hook, process: object) -> Any:
+    setattr(process, _INHERITED, _encoded())
+    return original(process)
+
+
+def _enter_process(original: Hook, process: object, /, *arguments: Any, **options: Any) -> Any:
+    context.set_outside(_decoded(getattr(process, _INHERITED, "")).swept)
+    context.borrow(context.outside_session)  # A fork has copied the request of its parent.
+    return original(process, *arguments, **options)
+
+
+def _submit(original: Hook, pool: object, function: Hook, /, *rest: Any, **options: Any) -> Any:
+    if isinstance(pool, getattr(sys.modules.get("multiprocessing.pool"), "ThreadPool", ())):
+        function = partial(_run_in, current_session(), function)
+    elif text := _encoded():
+        function = partial(_run_after, text, function)
+    return original(pool, function, *rest, **options)
+
+
+def _submit_to_executor(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    # The executor may start a worker, which serves other requests too.
+    return _submit(partial(_run_in, None, original), *arguments, **options)
+
+
+def _run_in(session: Session | None, function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    with use_session(session):
+        return function(*arguments, **options)
+
+
+def _run_after(text: str, function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    return _run_in(_decoded(text, lambda: False), function, *arguments, **options)

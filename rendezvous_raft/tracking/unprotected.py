@@ -1,0 +1,57 @@
+"""Counts the reads of replicas that no request protects, and warns once of each place.
+
+The hooks of a datastore find out whether a server is a replica only if there is no request, or if
+`Session.unprotected` is set. So ordinary requests pay nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rendezvous_raft.client import evidence
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import Session, claim_missing_context, current_session
+from rendezvous_raft.system.callers import place_in_application
+from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.sources import Rule
+
+PLACES_MAX = 20
+"""Places in the code of which a process warns. Reads at further places are only counted."""
+_CAUSES = {
+    Reason.NO_REQUEST: "outside of any request",
+    Reason.NO_CONTEXT: "for a task or message that came without a context",
+}
+
+_reported: set[str] = set()
+
+
+class Orphan(Session):
+    """The request of a task or message without a context. Its sender's writes are not known."""
+
+    __slots__ = ()
+    unprotected = Reason.NO_CONTEXT
+
+
+def note_read(rules: Sequence[Rule], *, is_replica: bool) -> None:
+    """Counts a read of the data of these rules, unless the current request protects it.
+
+    Some replicas look like primaries. So if a context was expected and is missing, the first read
+    counts on any server.
+    """
+    session = current_session()
+    name = Reason.NO_REQUEST if session is None else session.unprotected
+    if not (name and rules and (claim_missing_context() or is_replica)):
+        return
+    reason, service, warning = Reason(name), rules[0].service, ""
+    if observations.is_on():
+        finding = observations.Finding.UNPROTECTED
+        observations.note(finding, service, place_in_application(), f"it runs {_CAUSES[reason]}")
+        return
+    if len(_reported) < PLACES_MAX and (place := place_in_application()) not in _reported:
+        _reported.add(place)
+        warning = (
+            f"the code at {place} reads {service!r} {_CAUSES[reason]}, so Rendezvous does not know"
+            " which writes it needs. Further reads there are only counted; see"
+            " docs/outside-requests.md"
+        )
+    evidence.count(reason, warning)
