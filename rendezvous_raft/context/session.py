@@ -156,7 +156,7 @@ class Session:
     is_lasting = False
     """Whether it stands for code outside of a request. See `tracking/lasting.py`."""
     unprotected = ""
-    """Why its reads of replicas are counted, even if they find all its writes. Empty: not at all."""
+    """Why its reads of replicas are counted, even if they find all its writes. Empty: never."""
 
     def __init__(self, context: RendezvousContext, *, is_new: bool = False) -> None:
         self.request_id: str = context.request_id

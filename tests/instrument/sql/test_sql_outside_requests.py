@@ -1,0 +1,266 @@
+"""Code outside of a request sees its own writes, and no read of a replica goes uncounted."""
+
+from __future__ import annotations
+
+import os
+import queue
+import subprocess
+import sys
+import threading
+from multiprocessing.pool import ThreadPool
+from urllib.parse import urlsplit
+
+import pytest
+from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, is_held, using
+from support.generated_rules import Costs, generated
+
+from rendezvous_raft import RendezvousContext, current_context, errors, use_context
+from rendezvous_raft.admin.rules import plan_rules
+from rendezvous_raft.admin.servers import parse_server
+from rendezvous_raft.context import current_session, serving, use_session
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.instrument import arrivals, checkpoint, suppress, uncovered
+from rendezvous_raft.instrument.outside import OutsideInstrumentor
+from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
+from rendezvous_raft.instrument.tasks import jobs
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import lasting, unprotected
+from rendezvous_raft.tracking.sources import LOOK_MAX, Witness
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+EDGE = arrivals.Arrivals(start_requests=True)
+MOVING = ["postgresql+psycopg"]
+
+
+@pytest.fixture
+def costs(monkeypatch, caplog):
+    monkeypatch.setattr(unprotected, "_reported", set())
+    return Costs(monkeypatch, caplog)
+
+
+@pytest.fixture
+def script(monkeypatch):
+    """Returns a function that turns this process into a script with `outside_requests`."""
+    monkeypatch.setattr(arrivals, "_has_received", False)
+    monkeypatch.setattr(uncovered, "has_server", bool)
+    patches = OutsideInstrumentor(())
+    yield patches.instrument
+    patches.uninstrument()
+
+
+def protect(rig, script, *, standalone=True):
+    rig.instrument(standalone=standalone, is_in_driver=True, **generated())
+    script()
+
+
+@using([*BOTH, "psycopg2", "asyncpg"])
+def test_each_read_of_a_replica_is_counted_and_its_place_is_named_once(rig, costs):
+    rig.instrument(standalone=True, **generated())
+    primary, replica = rig.connect(), rig.connect("us")
+    with serving(arrivals.new_request()):
+        replica.execute(READ)
+    primary.execute(INSERT)
+    primary.execute(READ)
+    replica.execute("SELECT 1")
+    with suppress():
+        replica.execute(READ)
+    assert not costs.counted
+    assert [replica.execute(READ) for _ in range(3)] == [[], [], []]
+    assert costs.counted == {"no_request": 3}
+    (warning,) = costs.warnings
+    assert "sql_rig.py:" in warning
+    assert not rig.servers.markers(), "existing rules track nothing outside of a request"
+
+
+@using(["psycopg"])
+def test_tasks_count_only_reads_of_replicas_without_a_context(rig, costs, script):
+    protect(rig, script)
+    primary, replica = rig.connect(), rig.connect("us")
+    with jobs.running(EDGE, jobs.fields_to_send()):  # as from a scheduler
+        replica.execute(READ)
+    with jobs.running(EDGE, {}):
+        primary.execute(READ)
+        assert not costs.counted
+        replica.execute(READ)
+        replica.execute(READ)
+    assert costs.counted == {"no_context": 2}
+
+
+@pytest.mark.parametrize("standalone", [True, False])
+@using(MOVING)
+def test_a_script_and_its_tasks_see_its_writes(rig, costs, script, standalone):
+    protect(rig, script, standalone=standalone)
+    rig.connect().execute(INSERT)
+    assert rig.connect("us").execute(READ) == ROWS
+    requests = set()
+    for _ in range(2):
+        with jobs.running(EDGE, jobs.fields_to_send()):
+            assert rig.connect("us").execute(READ) == ROWS
+            requests.add(current_session().request_id)
+    assert (len(requests), costs.counted, costs.warnings) == (2, {}, [])
+    assert not rig.node.open_branches()
+    with pytest.raises(errors.InvalidArgument, match="belongs to no request"):
+        rig.client.wait_request()
+    with suppress():
+        rig.servers.replicate()
+    rig.connect("us").execute(READ)
+    assert costs.counted["no_request"], "a process with requests may read for any of them"
+
+
+@using(MOVING)
+def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script):
+    rig.sql(INSERT)
+    protect(rig, script)
+    assert rig.connect("us").execute(READ) == []
+    checkpoint(rig.connect().raw)
+    assert rig.connect("us").execute(READ) == ROWS
+    assert costs.counted == {"no_request": 1}
+
+
+@pytest.mark.parametrize("block", [serving, use_session])
+@using(MOVING)
+def test_a_thread_keeps_the_writes_of_its_request_but_not_the_request(rig, script, block):
+    protect(rig, script)
+    orders, answers, replica = queue.Queue(), queue.Queue(), rig.connect("us")
+
+    def work():
+        while orders.get():
+            answers.put((current_context().request_id, replica.execute(READ)))
+
+    thread = threading.Thread(target=work)
+    with block(request := arrivals.new_request()):
+        rig.connect().execute(INSERT)
+        thread.start()
+        rig.callback(thread.join)
+        rig.callback(orders.put, None)
+        orders.put("during")
+        assert answers.get(timeout=60) == (request.request_id, ROWS)
+    orders.put("after")
+    request_id, rows = answers.get(timeout=60)
+    assert (request_id != request.request_id, rows) == (True, ROWS)
+    assert not current_session().markers
+    assert "run" not in vars(thread)
+
+
+def test_a_pool_of_threads_serves_whoever_submits(script):
+    script()
+    with use_context(RendezvousContext("first")), ThreadPool(1) as pool:
+        with use_context(RendezvousContext("second")):
+            assert pool.apply(current_context).request_id == "second"
+        assert pool.apply(current_context).request_id == "first"
+
+
+@pytest.mark.parametrize("autocommit", [True, False])
+@using(BOTH)
+def test_a_migration_may_remove_the_table_of_markers(rig, costs, script, autocommit):
+    protect(rig, script)
+    rig.callback(rig.sql, "ALTER TABLE set_aside RENAME TO rendezvous_branches")
+    migration = rig.connect(autocommit=autocommit)
+    for text in (INSERT, "ALTER TABLE rendezvous_branches RENAME TO set_aside", BUMP):
+        migration.execute(text)
+        migration.end("commit")
+    assert migration.execute(READ) == [(1, 1)]
+    assert (costs.pauses, costs.counted, costs.warnings) == (0, {}, [])
+    assert current_session().unprotected, "a replica may lack the last write"
+
+
+def test_a_process_that_lives_for_weeks_keeps_little(script, monkeypatch):
+    script()
+    session, witness = current_session(), Witness()
+    for number in range(5 * LOOK_MAX):
+        marker = f"shop-{number}"
+        end = RendezvousContext(f"r{number}", lineage=Lineage(((marker, "here"),)))
+        jobs.learn_end(number, end.encode())
+        witness.settle(session, "shop", [marker], 0)
+    assert len(session.markers) == len(session.unacknowledged) == LOOK_MAX
+    assert max(len(witness.found), len(jobs._learned[session])) < 3 * LOOK_MAX
+    assert (session.earlier, session.unprotected) == (None, "no_request")
+    assert marker in jobs.fields_to_send()[jobs.CONTEXT]
+    for _ in range(2):
+        later_s = clock.monotonic() + lasting.LIFETIME_S
+        monkeypatch.setattr(clock, "monotonic", lambda now_s=later_s: now_s)
+        current_session()
+    assert current_context().lineage is None
+
+
+@using(["psycopg"])
+def test_the_alias_of_a_pooler_gets_the_rule_of_its_database(rig, monkeypatch):
+    real, database = PsycopgLink.address, urlsplit(rig.servers.urls["eu"]).path
+    # A stand-in for PgBouncer: the connection has another name than its server reports.
+    monkeypatch.setattr(PsycopgLink, "address", lambda link: real(link)._replace(database="alias"))
+    for pattern, is_covered in (("*/another", False), (f"*{database}", True)):
+        patches = rig.instrument(standalone=True, servers=[pattern])
+        with serving(arrivals.new_request()):
+            rig.connect().execute(BUMP)
+            assert is_held(rig.connect("us")) == is_covered
+        patches.uninstrument()
+
+
+COMMAND = """\
+import concurrent.futures, multiprocessing, os, subprocess, sys, threading, sqlalchemy as sa
+primary, replica = (
+    sa.create_engine(url.replace(":", "+psycopg:", 1), poolclass=sa.NullPool)
+    for url in os.environ["URLS"].split()
+)
+
+def show(name):
+    with replica.connect() as connection:
+        print(name, connection.scalar(sa.text("SELECT count(*) FROM items")), flush=True)
+
+if __name__ == "__main__" and sys.argv[1:] == ["child"]:
+    show("child")
+elif __name__ == "__main__" and sys.argv[1:] == ["task"]:
+    import huey
+    queue = huey.MemoryHuey()
+    task = queue.task()(show)
+    show("before")
+    with primary.begin() as connection:
+        connection.execute(sa.text("INSERT INTO items VALUES (1, 0)"))
+    task("task")
+    queue.execute(queue.dequeue())
+elif __name__ == "__main__":
+    fork, spawn = map(multiprocessing.get_context, ("fork", "spawn"))
+    with fork.Pool(1) as pool, concurrent.futures.ProcessPoolExecutor(1, fork) as executor:
+        executor.submit(int).result()
+        with primary.begin() as connection:
+            connection.execute(sa.text("INSERT INTO items VALUES (1, 0)"))
+        pool.map(show, ["pool"])
+        executor.submit(show, "executor").result()
+    for name, kind in dict(thread=threading.Thread, fork=fork.Process, spawn=spawn.Process).items():
+        (child := kind(target=show, args=[name])).start()
+        child.join()
+    subprocess.run([sys.executable, __file__, "child"], check=True)
+"""
+
+
+def run_command(rig, directory, *words):
+    urls, file = rig.servers.urls, directory / "rendezvous-rules.toml"
+    rules = plan_rules(file, [parse_server(urls["eu"])], standalone=True, service="shop")
+    file.write_text(rules.addition, encoding="utf-8")
+    (directory / "command.py").write_text(COMMAND, encoding="utf-8")
+    done = subprocess.run(
+        [sys.executable, "-m", "rendezvous_raft", "run", *words],
+        cwd=directory,
+        env={**os.environ, "URLS": f"{urls['eu']} {urls['us']}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@using(["psycopg"])
+def test_generated_rules_pass_the_writes_of_a_command_to_all_that_it_starts(rig, tmp_path):
+    done = run_command(rig, tmp_path, sys.executable, "command.py")
+    ways = "pool", "executor", "thread", "fork", "spawn", "child"
+    assert (done.stdout.splitlines(), done.stderr) == ([f"{way} 1" for way in ways], "")
+
+
+@using(["psycopg"])
+def test_observing_names_the_task_the_table_and_what_it_cannot_judge(rig, tmp_path):
+    report = run_command(rig, tmp_path, "--observe", sys.executable, "command.py", "task").stderr
+    assert "1 stale reads among 1 after a write.\nIt could not judge 1 reads" in report
+    assert "1  shop  command.py:9 in show  task show  reads items\n" in report
+    assert report.endswith("1  shop  command.py:9 in show  reads items\n")
