@@ -68,3 +68,12 @@ def test_the_light_tables_match_the_hooks():
         for place in table[name].hooks
     }
     assert hooked - {"redis.client"} == set(queues.MODULES)  # RQ imports that one before its own
+
+
+def test_other_drivers_and_frameworks_warn_too(tmp_path):
+    for name in ("valkey", "bottle", "aiopg"):  # No table is for the last one.
+        install(tmp_path, name, name)
+    rules = f'{RULES}[[redis]]\nservice = "shop"\n'
+    lines = warnings(tmp_path, "import valkey, bottle, aiopg, valkey", rules)
+    expected = ["[[redis]] does not cover valkey", "Rendezvous does not cover bottle"]
+    assert [line.partition(",")[0] for line in lines] == expected

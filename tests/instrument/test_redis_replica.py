@@ -41,6 +41,7 @@ from rendezvous_raft.instrument import (
     suppress,
 )
 from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
@@ -678,3 +679,16 @@ def test_an_evicted_counter_costs_one_warning(servers, connect, request, monkeyp
     assert (costs.pauses, costs.counted) == (0, {"timeout": 2})
     (warning,) = costs.warnings
     assert "noeviction" in warning
+
+
+def test_reads_outside_of_a_request_are_counted_and_can_wait(servers, instrument, connect, request):
+    servers.pause()
+    instrument()
+    primary, replica, before = connect(), connect(1), reads_without_evidence()
+    for store in (primary, replica, replica):
+        assert servers.finish(store.get("order")) is None
+    assert reads_without_evidence()["no_request"] == before.get("no_request", 0) + 2
+    request.addfinalizer(OutsideInstrumentor(()).instrument().uninstrument)
+    servers.finish(primary.set("order", "placed"))
+    assert servers.finish(replica.get("order")) is None
+    assert reads_without_evidence()["timeout"] == before.get("timeout", 0) + 1

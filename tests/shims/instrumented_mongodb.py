@@ -34,6 +34,7 @@ from rendezvous_raft import (
     current_context,
     use_context,
 )
+from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import (
@@ -47,6 +48,7 @@ from rendezvous_raft.instrument import (
 )
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
+from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
@@ -212,6 +214,18 @@ class InstrumentationContract:
 
         compare()
         assert set() < set(rendezvous_server.open_branches()) <= members.markers()
+
+    @in_thread
+    def test_reads_outside_of_a_request_are_counted_and_can_wait(self, members, client, request):
+        with members.paused():
+            before = reads_without_evidence()
+            for items in (members.primary, members.secondary, members.secondary):
+                assert members.run(items.find_one({"_id": 7})) is None
+            assert reads_without_evidence()["no_request"] == before.get("no_request", 0) + 2
+            request.addfinalizer(OutsideInstrumentor(()).instrument().uninstrument)
+            members.run(members.primary.insert_one(document(7)))
+            assert members.run(members.secondary.find_one({"_id": 7})) is None
+            assert reads_without_evidence()["timeout"] == before.get("timeout", 0) + 1
 
     @in_thread
     def test_no_read_of_a_paused_secondary_is_stale(self, members, client):
