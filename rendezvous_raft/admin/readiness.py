@@ -36,6 +36,7 @@ _PATIENCE_S, _NODE_PATIENCE_S = 45.0, 180.0
 _DEFAULT_ADDRESSES = {
     "server": "127.0.0.1:7601",
     "replicate": "127.0.0.1:7601",
+    "dev": "127.0.0.1:7601",
     "gateway": "127.0.0.1:7701",
     "monitor": "127.0.0.1:7690",
     "scale": "",
@@ -177,4 +178,4 @@ def _ask(host: str, port: int, *, has_tls: bool) -> tuple[int, str]:
 if __name__ == "__main__":
     _status, _text = _main(sys.argv[1:])
     sys.stdout.write(_text and f"{_text}\n")
-    sys.exit(_status)
+    sys.exit(_status)  # tidy: allow exits: here the module is the program

@@ -98,10 +98,12 @@ class _MemberFile(click.Path):
             return super().convert(value, param, ctx)
         except click.BadParameter as error:
             if value == os.environ.get("RENDEZVOUS_CONFIG"):
-                error.message += (
-                    " Put the settings there; in a container, mount them. `rendezvous cluster"
-                    " create` writes them. To run one node without a file, set RENDEZVOUS_CONFIG"
-                    " to an empty value."
+                self.fail(
+                    f"{error.message} Put the settings there; in a container, mount them."
+                    " `rendezvous cluster create` writes them. To run one node without a file, set"
+                    " RENDEZVOUS_CONFIG to an empty value.",
+                    param,
+                    ctx,
                 )
             raise
 

@@ -108,7 +108,8 @@ roll_back() {
   while read -r file; do
     copy=$undo/${file//\//%}
     rm -f "$file.new"
-    if [ -e "$copy" ] || [ -L "$copy" ]; then mv -fT "$copy" "$file" || whole=; else rm -f "$file"; fi
+    if [ -e "$copy" ] || [ -L "$copy" ]; then mv -fT "$copy" "$file" || whole=
+    else rm -f "$file"; fi
   done <"$undo/list"
   [ -n "$whole" ] || fail "some files cannot be put back; they are in $(mv -v "$undo" "$undo-$$")"
   rm -rf "$undo"

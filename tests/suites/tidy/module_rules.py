@@ -15,7 +15,10 @@ LATE_IMPORT = re.compile(r"\.?[a-z_][\w.]*(:\w+)?")
 # What users, tests and programs of others start from.
 PUBLIC = tuple(
     f"{PACKAGE}{name}"
-    for name in ("", ".__main__", ".errors", ".testing", ".core.invariants", ".serverless")
+    for name in (
+        *("", ".__main__", ".errors", ".testing", ".core.invariants", ".serverless"),
+        ".admin.readiness",  # install.sh and the image run it
+    )
 )
 
 
