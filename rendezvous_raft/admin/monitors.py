@@ -43,6 +43,7 @@ def set_up_cluster(
     patterns: Sequence[str],
     *,
     apply_schema: bool,
+    fresh: bool = False,
 ) -> SetUp:
     """Writes the rules and the monitors' settings into the current directory.
 
@@ -55,7 +56,9 @@ def set_up_cluster(
     connection = {"endpoints": list(target.endpoint_list), **files}
     try:
         servers = parse_servers(urls)
-        plan = plan_rules(rules, servers, standalone=False, service=service, patterns=patterns)
+        plan = plan_rules(
+            rules, servers, standalone=False, service=service, patterns=patterns, fresh=fresh
+        )
         config, watches = plan_monitors(monitors, plan.service, servers, connection)
     except ValueError as error:
         faults = describe_faults(error) if isinstance(error, ValidationError) else [str(error)]

@@ -27,7 +27,7 @@ from rendezvous_raft.settings.toml import as_toml
 
 STANDALONE_VARIABLE = "RENDEZVOUS_STANDALONE"
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1")
-_FIELDS = ("service", "regions", "servers", "when_late", "cookie")
+_FIELDS = ("service", "regions", "servers", "when_late", "cookie", "fresh")
 """The fields of existing rules that `plan_rules` reads."""
 _HEAD = """\
 # What `rendezvous run` protects. This file has no passwords. Its only secret signs a cookie.
@@ -88,6 +88,16 @@ timeout = 5
 # on_timeout in [[receive]].
 on_timeout = "proceed"
 """
+_FRESH = """\
+# Each request and task sees all that was committed before it began, whoever wrote it. That costs a
+# round trip to the primary, and usually a commit. To pay only where it matters, add for example
+# fresh_paths = ["/api/*"] and fresh_tasks = ["billing.*"].
+fresh = true
+"""
+_PRIMARY = """\
+# Where that commit goes if the application itself names only a replica.
+primary = {primary}
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +119,7 @@ def plan_rules(
     standalone: bool,
     service: str | None = None,
     patterns: Sequence[str] = (),
+    fresh: bool = False,
 ) -> Plan:
     """Returns what a file needs so that it protects a database. Changes nothing.
 
@@ -118,6 +129,7 @@ def plan_rules(
         standalone: Whether the application runs without a cluster.
         service: The name of the service. None: that of a rule for the database, or the database's.
         patterns: `servers` of the rule. Empty: they follow from the servers.
+        fresh: Whether all reads are fresh.
 
     Raises:
         ValueError: An argument is invalid, or the file is unreadable or contradicts the arguments.
@@ -140,12 +152,19 @@ def plan_rules(
     except InvalidArgument as error:
         raise ValueError(error.message) from None
     text = _RULE.format(kind=primary.kind, **{key: as_toml(one) for key, one in fields.items()})
+    if fresh:
+        text += _FRESH
+        if primary.kind != "mongodb":  # its members name their primary
+            address = primary.name.removesuffix(f"/{primary.database}")
+            text += _PRIMARY.format(primary=as_toml(address))
     try:
         before = inputs.read_text(file) if file.exists() else ""
         tables = _tables(file) if before.strip() else {}
         notes = list(_advice_for_file(file, tables, standalone=standalone)) if tables else []
         if rule := _existing_rule(tables, primary, name, patterns, is_named=bool(service)):
-            advice = _advice_for_rule(rule, servers, standalone=standalone)
+            advice = list(_advice_for_rule(rule, servers, standalone=standalone))
+            if fresh and not _is_on(rule, "fresh"):
+                advice.append("has no fresh reads; to turn them on, add `fresh = true`")
             notes += (f"{file}: the rule of {rule['service']!r} {one}" for one in advice)
             return Plan(service=rule["service"], addition="", notes=tuple(notes))
         if not tables:

@@ -37,7 +37,12 @@ class SetUp:
 
 
 def set_up(
-    urls: Sequence[str], *, service: str | None, patterns: Sequence[str], apply_schema: bool
+    urls: Sequence[str],
+    *,
+    service: str | None,
+    patterns: Sequence[str],
+    apply_schema: bool,
+    fresh: bool = False,
 ) -> SetUp:
     """Writes the rules into the current directory. `urls` are the primary's, then any replicas'.
 
@@ -47,7 +52,9 @@ def set_up(
     file = Path(RULES_FILE)
     try:
         servers = parse_servers(urls)
-        plan = plan_rules(file, servers, standalone=True, service=service, patterns=patterns)
+        plan = plan_rules(
+            file, servers, standalone=True, service=service, patterns=patterns, fresh=fresh
+        )
     except ValueError as error:
         raise OperationFailed(str(error), cause=Cause.USAGE) from None
     notes = [*plan.notes, *alembic_notes(servers[0].kind)]

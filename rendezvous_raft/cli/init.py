@@ -46,6 +46,12 @@ from rendezvous_raft.cli.session import (
     " connects to nothing.",
 )
 @click.option(
+    "--fresh",
+    is_flag=True,
+    help="Let each request see all that was committed before it began, whoever wrote it. That costs"
+    " a round trip to the primary.",
+)
+@click.option(
     "--cookie",
     is_flag=True,
     expose_value=False,
@@ -63,6 +69,7 @@ def init(
     patterns: tuple[str, ...],
     apply_schema: bool,
     standalone: bool,
+    fresh: bool,
 ) -> None:
     """Write the rules for a database and its replicas, and the settings of their monitors.
 
@@ -79,13 +86,17 @@ def init(
     urls = (primary, *replicas)
     with reported(session):
         if standalone:
-            done = set_up(urls, service=service, patterns=patterns, apply_schema=apply_schema)
+            done = set_up(
+                urls, service=service, patterns=patterns, apply_schema=apply_schema, fresh=fresh
+            )
         else:
             from rendezvous_raft.admin.monitors import set_up_cluster
             from rendezvous_raft.cli.monitor import usable_settings
 
             with usable_settings(session):
-                done = set_up_cluster(session, urls, service, patterns, apply_schema=apply_schema)
+                done = set_up_cluster(
+                    session, urls, service, patterns, apply_schema=apply_schema, fresh=fresh
+                )
     rows = tuple(done.changes.items())
     text = [f"{name}: {change}" for name, change in rows]
     session.print_answer(done.changes, Table(("file", "change"), rows), text=text)

@@ -93,6 +93,7 @@ def init(arguments: Sequence[str]) -> int | None:
             service=given.service,
             patterns=given.server,
             apply_schema=given.apply_schema,
+            fresh=given.fresh,
         )
     except OperationFailed as error:
         status = 2 if error.cause is Cause.USAGE else 1
@@ -148,6 +149,7 @@ def _init_parser() -> _Parser:
     for flag, text in {
         "standalone": "use no cluster; without this flag, the command needs the extra `monitor`",
         "apply-schema": "also create the table or index of the markers on the primary",
+        "fresh": "let each request see all earlier commits, for a round trip to the primary",
         "cookie": "has no effect: new rules turn on the browser cookie",
     }.items():
         variable = f"RENDEZVOUS_INIT_{flag.upper().replace('-', '_')}"

@@ -42,6 +42,7 @@ class Reason(enum.StrEnum):
     OLD_SNAPSHOT = "old_snapshot"
     UNWATCHED_SERVER = "unwatched_server"
     HOLD = "hold"
+    NO_CHECKPOINT = "no_checkpoint"
 
 
 _log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import chain, repeat
 from urllib.parse import quote, unquote
@@ -56,6 +56,8 @@ class Lineage:
     earlier_requests: tuple[str, ...] = ()
     """`request!id!id` for each request of a cookie, because a node finds branches only by their
     request. `CUT_OFF`: `earlier` lacks markers. `UNREPORTED`: only this list is incomplete."""
+    is_damaged: bool = field(default=False, compare=False, kw_only=True)
+    """Whether its text could not be read."""
 
     def encode(self, room: int) -> str:
         """Returns the fields, each after a `;`, in at most so many characters.
@@ -100,7 +102,7 @@ class Lineage:
                 _requests(fields["b"]) if "b" in fields else (),
             )
         except ValueError:
-            return cls(unnamed=(ANY_SERVICE,))
+            return cls(unnamed=(ANY_SERVICE,), is_damaged=True)
 
     @classmethod
     def union(cls, lineages: Iterable[Lineage]) -> Lineage:

@@ -6,6 +6,7 @@ import dataclasses
 import re
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
@@ -25,6 +26,7 @@ from rendezvous_raft.protocol.limits import (
     GENERATED_ID,
     StateLimits,
 )
+from rendezvous_raft.system import clock
 
 EARLIER_PATIENCE_S = 2.0
 """How long a called service waits for the markers that its caller has taken from a cookie."""
@@ -61,10 +63,20 @@ class EarlierRequests:
     """The caller's `Lineage.earlier_requests`. None: the cookie has arrived at this service."""
 
 
+@dataclass(eq=False, slots=True)
+class FreshBlock:
+    """A part of a request whose reads need all that was committed before that part began."""
+
+    began_s: float
+    reads: Any = None
+    """Replaces `Session.reads`, so that each block of a long request has its own time limit."""
+
+
 class _Progress:
     """What this process knows about a request. The lock protects the fields."""
 
     __slots__ = (
+        "began_s",
         "begun",
         "callers_open",
         "changes",
@@ -75,10 +87,12 @@ class _Progress:
         "has_ended",
         "has_learned_cut",
         "has_writes",
+        "is_damaged",
         "is_down",
         "is_new",
         "is_private",
         "lock",
+        "lost_s",
         "markers",
         "min_revision",
         "open",
@@ -143,6 +157,10 @@ class _Progress:
         self.proceeds = False
         self.paths: tuple[str, ...] = ()
         self.task = ""
+        self.began_s = clock.monotonic()
+        self.lost_s: float | None = None
+        """When the request last received a context that was full or unreadable."""
+        self.is_damaged = False
         self.reads: Any = None
 
 
@@ -152,7 +170,7 @@ class Session:
     The clients update it. Applications see it as `current_context()`.
     """
 
-    __slots__ = ("__weakref__", "_progress", "request_id", "zone")
+    __slots__ = ("__weakref__", "_progress", "fresh_block", "request_id", "zone")
     is_lasting = False
     """Whether it stands for code outside of a request. See `tracking/lasting.py`."""
     unprotected = ""
@@ -161,6 +179,7 @@ class Session:
     def __init__(self, context: RendezvousContext, *, is_new: bool = False) -> None:
         self.request_id: str = context.request_id
         self.zone: str | None = context.zone
+        self.fresh_block: FreshBlock | None = None
         self._progress = progress = _Progress(is_new=is_new)
         progress.min_revision = progress.others_revision = context.min_revision
         progress.cluster_identity = context.cluster_identity
@@ -202,7 +221,7 @@ class Session:
         """
         check_request(request_id, zone)
         session = object.__new__(cls)
-        session.request_id, session.zone = request_id, zone
+        session.request_id, session.zone, session.fresh_block = request_id, zone, None
         session._progress = _Progress(is_new=is_new)
         return session
 
@@ -275,8 +294,31 @@ class Session:
     def in_zone(self, zone: str | None) -> Session:
         """Returns a session of the same request in another zone. Both share what they learn."""
         session = Session(RendezvousContext(self.request_id, zone))
-        session._progress = self._progress
+        session._progress, session.fresh_block = self._progress, self.fresh_block
         return session
+
+    def fresh_from_now(self) -> Session:
+        """Returns a session of the same request, with a `FreshBlock` that begins now."""
+        session = copy(self)
+        session.fresh_block = FreshBlock(clock.monotonic())
+        return session
+
+    @property
+    def began_s(self) -> float:
+        """When the request reached this process, on its monotonic clock."""
+        return self._progress.began_s
+
+    def repair_since_s(self, prefix: str) -> float | None:
+        """Returns from when on a checkpoint covers what full or unreadable contexts have left out.
+
+        None: nothing is left out, or a write whose id has this prefix may still be uncommitted.
+        """
+        progress = self._progress
+        if progress.lost_s is None or progress.others_open:
+            return None
+        # Shims and older SDKs do not say whether their writes are committed.
+        has_others = ANY_SERVICE in progress.unnamed and not progress.is_damaged
+        return None if has_others or prefix in progress.unnamed else progress.lost_s
 
     @property
     def context(self) -> RendezvousContext:
@@ -397,11 +439,11 @@ class Session:
     @property
     def reads(self) -> Any:
         """What `tracking` remembers of the reads of the request. None before the first one."""
-        return self._progress.reads
+        return (self.fresh_block or self._progress).reads
 
     @reads.setter
     def reads(self, reads: Any) -> None:
-        self._progress.reads = reads
+        (self.fresh_block or self._progress).reads = reads
 
     def end(self) -> None:
         """Notes that this process has answered the request. Tasks may still work in its name."""
@@ -555,6 +597,12 @@ class Session:
             progress.earlier = EarlierRequests(sessions, patience_s) if sessions else None
         self.note_change()
 
+    def follow_unknown(self) -> None:
+        """Notes unnamed writes of an earlier request. As with a cookie, no read fails for them."""
+        earlier = self._progress.earlier = self.earlier or EarlierRequests((), EARLIER_PATIENCE_S)
+        earlier.is_cut = True
+        self.note_change()
+
     def forget_revision(self) -> None:
         """Makes waits ask the leader, because others have written without returning a context."""
         progress = self._progress
@@ -620,9 +668,14 @@ class Session:
                 self._progress.unnamed[ANY_SERVICE] = None
                 self._progress.begun = None
 
-    def note_loss(self, *, in_response: bool = False) -> None:
-        """Notes that a context of the request was lost, so that no wait of it is granted."""
+    def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:
+        """Notes that a context of the request was lost, so that no wait of it is granted.
+
+        With `may_repair`, instrumented reads take a checkpoint for evidence instead.
+        """
         with self._progress.lock:
+            if may_repair:
+                self._progress.lost_s, self._progress.is_damaged = clock.monotonic(), True
             self._progress.has_writes |= in_response
             self._progress.registrations[LOST] = 1
             self._progress.changes += 1
@@ -737,6 +790,10 @@ class Session:
 
     def _learn_markers(self, context: RendezvousContext) -> None:
         progress, lineage = self._progress, context.lineage
+        if LOST in context.unacknowledged or (lineage and lineage.is_damaged):
+            progress.lost_s, progress.is_damaged = clock.monotonic(), True
+        elif lineage and CUT_OFF in lineage.unnamed:
+            progress.lost_s = clock.monotonic()
         if lineage is None:
             if context.min_revision > FIRST_REVISION:
                 progress.unnamed[ANY_SERVICE] = None

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rendezvous_raft.instrument.arrivals import receiving
+    from rendezvous_raft.instrument.freshness import fresh
     from rendezvous_raft.instrument.holds import hold, hold_async
     from rendezvous_raft.instrument.instrumentor import NotSupported
     from rendezvous_raft.instrument.ordered import checkpoint, checkpoint_async
@@ -33,6 +34,7 @@ __all__ = [
     "checkpoint_async",
     "confirm_writes",
     "failed_markers",
+    "fresh",
     "hold",
     "hold_async",
     "moved_reads",
@@ -49,6 +51,7 @@ _MODULES = {
     "checkpoint_async": "rendezvous_raft.instrument.ordered",
     "confirm_writes": "rendezvous_raft.tracking.blocks",
     "failed_markers": "rendezvous_raft.tracking.writes",
+    "fresh": "rendezvous_raft.instrument.freshness",
     "hold": "rendezvous_raft.instrument.holds",
     "hold_async": "rendezvous_raft.instrument.holds",
     "moved_reads": "rendezvous_raft.tracking.reads",

@@ -129,6 +129,6 @@ class Arrivals:
     def _without_context(self, *, is_damaged: bool) -> Session | None:
         if is_damaged or self.on_missing == "raise":
             session = new_request()
-            session.note_loss()
+            session.note_loss(may_repair=is_damaged)
             return session
         return Orphan.private(new_request_id()) if self.start_requests else None

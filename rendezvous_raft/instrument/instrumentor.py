@@ -99,7 +99,7 @@ class Instrumentor(Patcher):
             use_clients(client, async_client)
         self._client: Any = None if standalone else client
         self._async_client: Any = None if standalone else async_client
-        self.reader = Reader(self._client, self._async_client)
+        self.reader = Reader(self._client, self._async_client, self.rules)
         """Lets reads wait."""
         self._unmatched = Unmatched(self.rules, "patterns")
 
@@ -113,6 +113,8 @@ class Instrumentor(Patcher):
         """Raises `InvalidArgument` if a rule does not work with a cluster, or without one."""
         if not standalone and rule.regions is NO_REGIONS:
             raise InvalidArgument("missing the field regions, which a cluster needs")
+        if rule.fresh and not cls.works_standalone:
+            raise InvalidArgument.for_field("fresh", "works only with SQL, Redis and MongoDB")
         if standalone and not cls.works_standalone:
             cause = "only monitors can tell when a write to this datastore is visible"
             raise InvalidArgument.for_field(rule.service, NEEDS_CLUSTER.format(cause))

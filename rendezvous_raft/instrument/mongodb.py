@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from importlib import import_module
 from inspect import iscoroutinefunction, signature
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from pymongo import AsyncMongoClient, MongoClient, timeout
 from pymongo.errors import (
@@ -27,7 +28,6 @@ from pymongo.errors import (
     PyMongoError,
     WriteError,
 )
-from pymongo.server_selectors import writable_server_selector
 from pymongo.server_type import SERVER_TYPE
 from pymongo.topology_description import TOPOLOGY_TYPE
 
@@ -35,6 +35,7 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument import mongodb_calls
 from rendezvous_raft.instrument.mongodb_calls import READS, WRITES, Effects, Place
 from rendezvous_raft.instrument.mongodb_markers import Markers, Notes
+from rendezvous_raft.instrument.mongodb_upstream import MongoDbUpstream, primary_of
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
 from rendezvous_raft.instrument.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
@@ -109,6 +110,8 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         self._witnesses: WeakKeyDictionary[Session, dict[str, Witness]] = WeakKeyDictionary()
         self._given_up_until_s: WeakKeyDictionary[Session, float] = WeakKeyDictionary()
         """For each request that has met a silent primary, when its reads may move again."""
+        self._clients: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        """For checkpoints. Clients with the same hosts are equal, whatever their users are."""
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`."""
@@ -125,6 +128,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             for name in names
         ]
         hooks += [
+            ("mongo_client.{}MongoClient", "__init__", Always(self._create_client)),
             ("cursor.{}Cursor", "_refresh", partial(_either, self._fetch)),
             ("mongo_client.{}MongoClient", "_select_server", partial(_either, self._select)),
             ("change_stream.{}ChangeStream", "try_next", Always(_either, _next_change)),
@@ -143,13 +147,19 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         client = getattr(target, "client", None)
         if not isinstance(client, MongoClient | AsyncMongoClient):
             return False
-        writes = _Writes(client=client, member=await _primary(client), may_be_lost=True)
+        writes = _Writes(client=client, member=await primary_of(client), may_be_lost=True)
         if writes.member.description.is_writable:
             self._ahead_of_majority.add(_writer(writes.member))
             await self._begin(writes, [(target.name, None)])
         has_rules = bool(writes.by_database)
         await self._finish(writes)
         return has_rules
+
+    def _create_client(
+        self, original: Hook, client: Any, /, *arguments: Any, **options: Any
+    ) -> None:
+        original(client, *arguments, **options)
+        self._clients[id(client)] = client
 
     async def _method(
         self, describe: Hook, original: Hook, owner: Any, /, *arguments: Any, **options: Any
@@ -202,7 +212,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if request is None:
             return member
         if await self._wait(call, client, member, session, selector):
-            member = await _primary(client)
+            member = await primary_of(client)
             await self._wait(call, client, member, session, selector)
         if call.effects.written and (member.description.is_writable or call.effects.is_forwarded):
             writes, concern = call.writes, call.write_concern
@@ -210,7 +220,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 writes = self._transactions.setdefault(session, _Writes())
                 concern = session._transaction.opts.write_concern  # noqa: SLF001
             writes.client = client
-            writes.member = member if member.description.is_writable else await _primary(client)
+            writes.member = member if member.description.is_writable else await primary_of(client)
             writes.attempts += 1
             acknowledgers = getattr(concern, "document", {}).get("w")
             writes.may_be_lost = isinstance(acknowledgers, int)
@@ -238,7 +248,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             markers = replace(markers, session=session, collection=place[1])
         rules = self._rules_for(_address(member), place)
         if member.description.server_type in _ROUTERS and getattr(selector, "mode", None):
-            rules = [replace(rule, trust_connection=False) for rule in rules]
+            rules = [_distrusting(rule) for rule in rules]
         is_majority = session.options.snapshot if snapshot else level == "majority"
 
         async def move(_rule: Rule, left_s: float) -> bool:
@@ -272,6 +282,9 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         witness.is_primary = markers.member.description.server_type == SERVER_TYPE.RSPrimary
         witness.is_primary &= not is_majority  # that view lags, and waiting helps
         more |= {"witness": witness, "explain": markers.explain}
+        more["upstream"] = partial(
+            MongoDbUpstream, markers, is_majority, self._clients, self._notes_of
+        )
         return Source(address, markers.look, markers.origin_text, **more)
 
     def _witness(self, markers: Markers, *, is_behind: bool = False) -> Witness:
@@ -318,10 +331,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             markers = Markers(writes.client, writes.member, place[0])
             witness = self._witness(markers)
             if key not in writes.by_database:
-                notes = self._notes.get(witness.identity)
-                if notes is None or clock.monotonic() >= notes.expires_s:
-                    self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
-                    notes = self._notes[witness.identity] = await markers.read_notes()
+                notes = await self._notes_of(markers, witness)
                 origin = markers.origin(notes.ids).text
                 for rule in rules:
                     await look_back(session, rule, origin, witness, markers.look)
@@ -336,6 +346,14 @@ class MongoDbInstrumentor(OrderedInstrumentor):
                 )
             writes.by_database[key].move_to(server, witness)  # a retry may find another primary
             writes.by_database[key].add(rules)
+
+    async def _notes_of(self, markers: Markers, witness: Witness | None = None) -> Notes:
+        identity = (witness or self._witness(markers)).identity
+        notes = self._notes.get(identity)
+        if notes is None or clock.monotonic() >= notes.expires_s:
+            self._notes = self._notes if len(self._notes) < DATABASES_MAX else {}
+            notes = self._notes[identity] = await markers.read_notes()
+        return notes
 
     async def _finish(self, writes: _Writes) -> None:
         """Marks writes that have succeeded. They also pay for the deletion of old markers."""
@@ -400,6 +418,13 @@ def _may_match(database: str, pattern: str) -> bool:
     """Returns whether a pattern can match a collection of a database. A `*` can span the dot."""
     start, star, _ = pattern.partition(".")[0].partition("*")
     return fnmatchcase(database, start + star)
+
+
+def _distrusting(rule: Rule) -> Rule:
+    """Returns a copy without `trust_connection`. It may be `fresh`, which a user's rule may not."""
+    other = copy(rule)
+    object.__setattr__(other, "trust_connection", False)
+    return other
 
 
 def _address(member: Any) -> str:
@@ -481,13 +506,7 @@ def _is_cancellation(error: BaseException | None) -> bool:
 
 
 async def _insert_again(client: Any, primary: object, database: str, write: Write) -> None:
-    member = await _primary(client)
+    member = await primary_of(client)
     if primary not in (None, member.description.address):
         raise NotPrimaryError("the primary has changed, and may have lost the write")
     await Markers(client, member, database).insert([one for _, one in write.markers])
-
-
-async def _primary(client: Any) -> Any:
-    with suppress():
-        select = client._select_server  # noqa: SLF001
-        return await resolved(select(writable_server_selector, None, "insert"))

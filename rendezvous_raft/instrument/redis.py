@@ -53,6 +53,7 @@ from rendezvous_raft.instrument.redis_connection import (
     follow,
 )
 from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
+from rendezvous_raft.instrument.redis_upstream import Primaries, RedisUpstream
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
 from rendezvous_raft.protocol.markers import (
@@ -163,6 +164,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         self._silent_until_s: dict[str, float] = {}
         self._homes: set[tuple[str, str]] = set()
         """Each service, with the servers on which this process has used its keys."""
+        self._primaries = Primaries()
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`. A SELECT matters also if it comes before the request."""
@@ -173,6 +175,13 @@ class RedisInstrumentor(OrderedInstrumentor):
         for module in (redis.cluster, redis.asyncio.cluster):
             for cluster in (module.RedisCluster, module.ClusterPipeline):
                 yield cluster, "execute_command", self._command_in_cluster
+        for pool in (redis.ConnectionPool, redis.asyncio.ConnectionPool):
+            yield pool, "__init__", Always(self._create_pool)
+
+    def uninstrument(self) -> None:
+        """See `Instrumentor.uninstrument`."""
+        super().uninstrument()
+        self._primaries.close()
 
     async def checkpoint(self, target: object) -> bool:
         """See `OrderedInstrumentor.checkpoint`."""
@@ -184,6 +193,10 @@ class RedisInstrumentor(OrderedInstrumentor):
         ):
             await resolved(store.execute_command("PING", **{_CHECKPOINT: (self, rules)}))
         return bool(rules)
+
+    def _create_pool(self, original: Hook, pool: Any, /, *arguments: Any, **options: Any) -> None:
+        original(pool, *arguments, **options)
+        self._primaries.pools[id(pool)] = pool
 
     def _command(
         self, original: Hook, store: Any, connection: Any, /, *arguments: Any, **options: Any
@@ -237,7 +250,9 @@ class RedisInstrumentor(OrderedInstrumentor):
         if effects.reads_any:
             read = await self._rules_for_any_key(guest, effects, read)
         if read and not self.reader.is_idle(session):
-            await self.reader.wait(read, self._source(guest), is_async=call.is_async)
+            is_write = effects.writes and role is not None and not role.is_replica
+            source = self._source(call, guest, is_write=is_write and not effects.has_script)
+            await self.reader.wait(read, source, is_async=call.is_async)
         if guest.loss and (guest.mode.has_selected or getattr(call.store, "watching", False)):
             raise guest.loss  # a new connection would silently lack the SELECT or the WATCH
         guest.mode = after
@@ -451,7 +466,7 @@ class RedisInstrumentor(OrderedInstrumentor):
             peer.witness.identity = ServerClock().ulid()
         return role
 
-    def _source(self, guest: Guest) -> Source:
+    def _source(self, call: _Call, guest: Guest, *, is_write: bool) -> Source:
         peer = self._peer(guest)
 
         async def look(rule: Rule, branch_ids: Sequence[str]) -> list[str]:
@@ -475,8 +490,21 @@ class RedisInstrumentor(OrderedInstrumentor):
         async def origin() -> str:
             return _identity(await self._role(guest, ROLE_S), guest)
 
+        def upstream() -> RedisUpstream:
+            pool, ask_role = call.store.connection_pool, partial(self._role, guest, 0.0)
+            return RedisUpstream(self._primaries, guest, pool, ask_role, call.is_async, is_write)
+
         has_lost = partial(self._has_lost, guest)
-        return Source(guest.address, look, origin, None, peer.witness, explain, has_lost=has_lost)
+        return Source(
+            guest.address,
+            look,
+            origin,
+            None,
+            peer.witness,
+            explain,
+            has_lost=has_lost,
+            upstream=upstream,
+        )
 
     async def _has_lost(self, guest: Guest, rule: Rule, branch_ids: Sequence[str]) -> bool:
         """See `Source.has_lost`."""

@@ -60,16 +60,26 @@ class Role(NamedTuple):
     is_replica: bool = False
     is_cut_off: bool = False
     """Whether it is a replica without a link, whose primary may have begun another history."""
+    primary: str = ""
+    """`host:port` of the server that a replica follows."""
 
     @classmethod
     async def ask(cls, guest: Guest) -> Role:
         """Asks the server."""
         try:
-            facts = text(await guest.ask(("INFO", "replication")))
+            return cls.of(await guest.ask(("INFO", "replication")))
         except redis.RedisError:
-            facts = ""
+            return cls()
+
+    @classmethod
+    def of(cls, answer: Any) -> Role:
+        """Reads the answer to `INFO replication`."""
+        facts = text(answer)
+        primary = ":".join(re.findall(r"master_(?:host|port):(\S+)", facts))
         histories = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
-        return cls(tuple(histories), "role:slave" in facts, "master_link_status:down" in facts)
+        return cls(
+            tuple(histories), "role:slave" in facts, "master_link_status:down" in facts, primary
+        )
 
 
 @dataclass(slots=True)

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase, translate
 
 from rendezvous_raft.client.arguments import OnTimeout
 from rendezvous_raft.client.checks import check_seconds
+from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.tracking.sources import WhenLate
 from rendezvous_raft.tracking.waits import WaitBeforeRead
@@ -16,6 +17,8 @@ from rendezvous_raft.tracking.waits import WaitBeforeRead
 EVERYTHING = ("*",)
 NO_REGIONS = ("local",)
 """The `regions` of a rule that names none, which only a standalone process accepts."""
+
+_is_address = re.compile(r"(?!.*://)[^@*\s]+:([0-9]{1,5})").fullmatch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +55,15 @@ class Rule:
     pymongo, it goes to the primary. `"wait"`, and with other libraries: it waits."""
     primary_after: float = 0.0
     """How many seconds a request waits before its reads go to the primary."""
+    fresh: bool = False
+    """SQL, Redis, MongoDB: whether a request or task sees all that was committed before it began,
+    whoever wrote it. Each one that reads a replica then costs a checkpoint on the primary."""
+    fresh_paths: Sequence[str] | None = None
+    """Limits `fresh` to these paths or methods of gRPC, with `*` and `?`, and to `fresh_tasks`."""
+    fresh_tasks: Sequence[str] | None = None
+    """Limits `fresh` to the tasks with these names, with `*` and `?`, and to `fresh_paths`."""
+    primary: str = ""
+    """SQL, Redis: `host:port` for checkpoints, in a process that knows only a replica."""
     _match: Callable[[str], object] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -76,6 +88,7 @@ class Rule:
         check_seconds("primary_after", self.primary_after)
         if self.when_late not in {"wait", "primary"}:
             raise InvalidArgument.for_field("when_late", 'must be "wait" or "primary"')
+        self._check_freshness()
         self.gate()  # checks the rest
         pattern = re.compile("|".join(map(translate, self.patterns)))
         object.__setattr__(self, "_match", pattern.match)
@@ -94,6 +107,25 @@ class Rule:
         names = server, server.rpartition("/")[0]
         return any(fnmatchcase(name, pattern) for pattern in self.servers for name in names)
 
+    def is_fresh_for(self, session: Session) -> bool:
+        """Returns whether `fresh` applies to a request. Code outside of requests has no start."""
+        if not self.fresh or session.is_lasting:
+            return False
+        if self.fresh_paths is None and self.fresh_tasks is None:
+            return True
+        # Some frameworks serve a path also with repeated slashes.
+        paths = [re.sub("/+", "/", f"/{path}") for path in session.paths]
+        return any(fnmatchcase(path, one) for one in self.fresh_paths or () for path in paths) or (
+            bool(session.task)
+            and any(fnmatchcase(session.task, one) for one in self.fresh_tasks or ())
+        )
+
+    @property
+    def primary_address(self) -> tuple[str, int] | None:
+        """The host and the port of `primary`, if it is set."""
+        host, _, port = self.primary.rpartition(":")
+        return (host.strip("[]"), int(port)) if self.primary else None
+
     def gate(self, region: str = "") -> WaitBeforeRead:
         """Returns the wait that precedes a read of a client in a region.
 
@@ -102,3 +134,25 @@ class Rule:
         """
         region = region if region in self.regions else ""
         return WaitBeforeRead((self.service,), self.on_timeout, region=region)
+
+    def _check_freshness(self) -> None:
+        if type(self.fresh) is not bool:
+            raise InvalidArgument.for_field("fresh", "must be true or false")
+        for name in ("fresh_paths", "fresh_tasks"):
+            if (names := getattr(self, name)) is None:
+                continue
+            if not (isinstance(names, list | tuple) and all(isinstance(n, str) for n in names)):
+                raise InvalidArgument.for_field(name, "must be a list of names")
+            if not self.fresh:
+                raise InvalidArgument.for_field(name, "needs fresh = true")
+            if not (self.fresh_paths or self.fresh_tasks):
+                raise InvalidArgument.for_field(name, "is empty, so that no read would be fresh")
+        if any(not path.startswith(("/", "*")) for path in self.fresh_paths or ()):
+            raise InvalidArgument.for_field("fresh_paths", 'must begin with "/", as in "/api/*"')
+        if self.fresh and not self.trust_connection:
+            raise InvalidArgument.for_field("fresh", "needs trust_connection = true")
+        found = _is_address(self.primary) if type(self.primary) is str else None
+        if self.primary != "" and not (found and 0 < int(found[1]) < 2**16):
+            raise InvalidArgument.for_field(
+                "primary", "must be host:port, without a scheme, a user or a database"
+            )

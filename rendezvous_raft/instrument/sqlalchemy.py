@@ -230,10 +230,13 @@ class _SqlAlchemyLink(Link):
         if self.native is not None:
             self.native.note_write()
 
+    def login(self) -> dict[str, str]:
+        return self.native.login() if self.native else {}
+
     def reopener(self, address: Address | None = None) -> Reopen:
         if address is not None:
             if self.native is None:
-                raise RuntimeError(f"reads of {self.connection.dialect.driver} do not move")
+                raise RuntimeError(f"{self.connection.dialect.driver} cannot open another server")
             return self.native.reopener(address)
         if self.native is not None and self.connection.dialect.driver != "mysqldb":
             return self.native.reopener()  # the pool may be exhausted

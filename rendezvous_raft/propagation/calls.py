@@ -45,6 +45,7 @@ ECHOED_MAX = 8
 POLL_S = 0.01
 """How often it looks."""
 
+_ANY_CONTEXT = RendezvousContext("any")
 _log = logging.getLogger(__name__)
 
 
@@ -245,6 +246,7 @@ class IncomingCall:
     ) -> None:
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped)
+        is_unreadable = is_damaged
         if self._received and admission and not admission.accepts(self._received, addresses):
             self._received, is_damaged = None, True
             if on_dropped is not None:
@@ -272,6 +274,15 @@ class IncomingCall:
             if tokens:
                 self._cookies = self._cookie.with_tokens(cookies, tokens)
             self._cookie.receive(self._cookies, self.session)
+        # At the edge, an unreadable context starts a new request. Strangers get no checkpoint.
+        session = self.session if is_unreadable else None
+        if (
+            admission
+            and session
+            and session.is_blank
+            and admission.accepts(_ANY_CONTEXT, addresses)
+        ):
+            session.follow_unknown()
 
     def cookie_headers(
         self, *, is_secure: bool, method: str, own: Iterable[tuple[str, str]]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
 from rendezvous_raft.tracking.needs import Asked
 from rendezvous_raft.tracking.sources import Witness
 
@@ -47,6 +48,8 @@ class Memory:
     """For sources without one, by server."""
     other_budgets: dict[str, Budget] = field(default_factory=dict)
     """For each kind of work by its name, and for holds under the empty name."""
+    checkpoints: dict[Line, Checkpoint] = field(default_factory=dict)
+    """Also those that have failed, for which a request pays only once."""
     has_warned: bool = False
 
 

@@ -54,6 +54,8 @@ class Gap(Enum):
     """No look on this connection can succeed."""
     OVERFLOW = auto()
     """The context had no room for the ids of some writes."""
+    NO_CHECKPOINT = auto()
+    """The read needs a checkpoint, and no primary has accepted one."""
     UNKNOWN = auto()
     """Neither the context nor a node says what was written."""
     OLD_SNAPSHOT = auto()
@@ -110,10 +112,12 @@ class Timing:
     """Whether this read has waited at all."""
 
 
-_MISSING = frozenset({Gap.LATE, Gap.LOST, Gap.DETACHED, Gap.OVERDUE, Gap.UNCOMMITTED})
+_MISSING = frozenset(
+    {Gap.LATE, Gap.LOST, Gap.DETACHED, Gap.OVERDUE, Gap.UNCOMMITTED, Gap.NO_CHECKPOINT}
+)
 _HARMLESS = frozenset({Gap.NO_NODE, Gap.UNWATCHED})
 """These neither fail a read nor move it. An outage of ours must not overload the primary."""
-_FINAL = _HARMLESS | {Gap.UNKNOWN, Gap.OLD_SNAPSHOT, Gap.REFUSED}
+_FINAL = _HARMLESS | {Gap.UNKNOWN, Gap.OLD_SNAPSHOT, Gap.REFUSED, Gap.NO_CHECKPOINT}
 
 
 def decide(evidence: Evidence, policy: Policy, timing: Timing) -> Action:

@@ -38,7 +38,14 @@ class LastingSession(Session):
         serves_others: Returns whether the code may work for requests that it does not know.
     """
 
-    __slots__ = ("_expiries_s", "_incomplete_until_s", "_new_id", "_serves_others", "_sweep_s")
+    __slots__ = (
+        "_expiries_s",
+        "_incomplete_until_s",
+        "_new_id",
+        "_original",
+        "_serves_others",
+        "_sweep_s",
+    )
     is_lasting = True
 
     def __init__(
@@ -52,6 +59,8 @@ class LastingSession(Session):
         self._new_id, self._serves_others = new_id, serves_others
         self._expiries_s: dict[str, float] = {}
         self._incomplete_until_s = self._sweep_s = -math.inf
+        self._original = self
+        """Differs in the copy that `fresh_from_now` returns."""
         self.inherit(markers)
         _all.add(self)
 
@@ -108,9 +117,9 @@ class LastingSession(Session):
         if other.unnamed:
             self.note_loss()
 
-    def note_loss(self, *, in_response: bool = False) -> None:  # noqa: ARG002 - both end alike
+    def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:  # noqa: ARG002 - all end alike
         """Notes a write that no marker of this session stands for."""
-        self._incomplete_until_s = clock.monotonic() + LIFETIME_S
+        self._original._incomplete_until_s = clock.monotonic() + LIFETIME_S  # noqa: SLF001
 
     def end(self) -> None:
         """Does nothing: the session ends with its process or thread."""

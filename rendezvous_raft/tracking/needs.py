@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft.client.evidence import Reason, reason_of
-from rendezvous_raft.context import FIRST_REVISION, LOST, Session, use_session
+from rendezvous_raft.context import FIRST_REVISION, LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED
 from rendezvous_raft.context.session import is_placeholder
 from rendezvous_raft.errors import (
@@ -28,6 +28,7 @@ from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
 from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.outages import ANSWER_S, NO_ANSWER, Outage
@@ -119,6 +120,15 @@ class Needs:
         """Whether the context names all writes that it knows of."""
         if cluster is None and unnamed and not self.is_complete:
             self.is_complete = {prefix, ANY_SERVICE, CUT_OFF}.isdisjoint(unnamed)
+
+    def repair_since_s(self) -> float | None:
+        """See `Session.repair_since_s`. None also if a node can name the writes."""
+        has_node = self._cluster is not None and self._required.isdisjoint((LOST, UNCONFIRMED))
+        return None if has_node else self.session.repair_since_s(self._prefix)
+
+    def note_repair(self) -> None:
+        """Notes that a checkpoint or the primary itself covers the writes without a name."""
+        self._cluster, self._required, self.is_complete = None, self._required - {LOST}, True
 
     def wanted(self, *, in_snapshot: bool) -> dict[str, str | None]:
         """Returns the origin of each branch to look for. None: it may have no marker there.
@@ -352,6 +362,32 @@ class Needs:
         answer.others = {one: one.startswith(self._prefix) for one in unregistered}
         _sort(branches, region, answer)
         return answer
+
+
+class CheckpointNeeds(Needs):
+    """All that was committed before a checkpoint. No node knows of it.
+
+    Args:
+        session: The current request.
+        rule: The rule of the read.
+        line: Where the checkpoint comes from. None: the datastore has none.
+        checkpoint: It may have failed.
+        is_cookie: Whether it only stands for what a cookie had no room for.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        rule: Rule,
+        line: Line | None,
+        checkpoint: Checkpoint,
+        *,
+        is_cookie: bool,
+    ) -> None:
+        super().__init__(session, rule, None, Asked())
+        self.line, self.checkpoint, self.is_cookie = line, checkpoint, is_cookie
+        self._named = {checkpoint.branch_id: ""} if checkpoint.branch_id else {}
+        self._has_unnamed, self._required, self.is_complete = False, _NONE, True
 
 
 _ANY = frozenset({ANY_SERVICE, CUT_OFF, UNREPORTED})

@@ -21,6 +21,10 @@ _LOST = (
     "If a restore or a failover has lost the write, repeat it; the counts end with the cookies and"
     " tasks that name it. If Redis has evicted its marker, set maxmemory-policy to noeviction"
 )
+_NO_PRIMARY = (
+    "For a checkpoint, the process must reach the primary as a user who may write markers. If the"
+    " application does not name the primary, set `primary` in the rule"
+)
 REMEDIES = {
     Gap.LOST: _LOST,
     Gap.DETACHED: (
@@ -39,9 +43,10 @@ REMEDIES = {
         " is not that of the service, set `servers` in the rule"
     ),
     Gap.OVERFLOW: (
-        "After many parallel writes, call rendezvous_raft.instrument.checkpoint(connection) before"
-        " the context leaves. One marker then replaces them all"
+        "A checkpoint repairs a full context, unless that comes from an open transaction."
+        f" {_NO_PRIMARY}"
     ),
+    Gap.NO_CHECKPOINT: _NO_PRIMARY,
 }
 """For the causes that concern many requests alike."""
 
@@ -86,6 +91,14 @@ def unseen(server: str, branch_id: str, cause: object, reason: Reason) -> Rendez
     return VisibilityUnknown(
         f"nothing was read: {server} cannot show the write {branch_id}: {cause}",
         details={"evidence": reason.value},
+    )
+
+
+def no_checkpoint(server: str, cause: object) -> RendezvousError:
+    """Returns the error for `Gap.NO_CHECKPOINT`."""
+    return VisibilityUnknown(
+        f"nothing was read: no checkpoint shows that {server} is up to date: {cause}",
+        details={"evidence": Reason.NO_CHECKPOINT.value},
     )
 
 

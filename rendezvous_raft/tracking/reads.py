@@ -6,6 +6,9 @@
    of the request.
 4. They are missing: name the gap, and do what `decision.py` says: wait, move, proceed or fail.
 
+A fresh read, and one whose context is full or unreadable, also needs a marker that no context
+names. It gets that from `checkpoints.py` before step 3.
+
 The time for waiting and moving is one budget for the whole request.
 """
 
@@ -32,14 +35,16 @@ from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, problems
 from rendezvous_raft.tracking.blocks import suppress, suppressed
 from rendezvous_raft.tracking.budgets import Budget, Memory, memory_of
+from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, Checkpoints
 from rendezvous_raft.tracking.decision import Action, Evidence, Gap, Policy, Timing, decide
 from rendezvous_raft.tracking.flavors import resolved, run_now
-from rendezvous_raft.tracking.needs import Asked, Cluster, Needs
+from rendezvous_raft.tracking.needs import Asked, CheckpointNeeds, Cluster, Needs
 from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.sources import (
     LOOK_MAX,
     Absence,
     MissingTable,
+    NoCheckpoint,
     Rule,
     Source,
     Witness,
@@ -54,6 +59,10 @@ PAUSE_SHARE = 0.2
 """The pause between two looks, as a share of the time that the read has waited."""
 PAUSE_S_MIN = 0.001
 PAUSE_S_MAX = 0.25
+STEADY_PAUSE_S = 0.015
+"""Where the pauses stop growing. On average, a read notices a write half of this time late."""
+STEADY_LOOKS = 300
+"""After so many of these pauses, they grow again, so that a long wait needs few more looks."""
 NODE_PAUSE_S_MIN = 0.05
 """The shortest pause that a read spends in a wait at its node, which the monitors can end."""
 LATE_S = 0.5
@@ -62,6 +71,7 @@ FREE_S = 0.1
 """A shorter wait is ordinary replication. It does not bring a long request closer to an error."""
 
 _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
+_IMPOSSIBLE = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
 _log = logging.getLogger(__name__)
 _moves: Counter[str] = Counter()
 _overdue = problems.Recent()
@@ -76,7 +86,11 @@ def moved_reads() -> dict[str, int]:
 class Reader:
     """Lets the reads of one instrumentor wait. Without clients, it is standalone."""
 
-    def __init__(self, client: Client | None, async_client: AsyncClient | None) -> None:
+    def __init__(
+        self, client: Client | None, async_client: AsyncClient | None, rules: Iterable[Rule] = ()
+    ) -> None:
+        self._fresh_rules = [one for one in rules if one.fresh]
+        self._checkpoints = Checkpoints()
         self._clusters = [
             None if one is None else Cluster(one, is_async=one is async_client)
             for one in (client, async_client)
@@ -87,8 +101,11 @@ class Reader:
 
     def is_idle(self, session: Session) -> bool:
         """Returns whether no read of the request has anything to wait for."""
-        if session.earlier is not None:
+        if session.earlier is not None or session.fresh_block is not None:
             return False
+        for rule in self._fresh_rules:
+            if rule.is_fresh_for(session):
+                return False
         return session.is_blank or (self.is_standalone and not (session.markers or session.unnamed))
 
     async def wait(
@@ -124,7 +141,7 @@ class Reader:
                 read = _Read(session, rule, cluster, is_async=is_async, decides=decides)
                 if source is None:
                     await read.wait_for_monitors()
-                elif await read.wait(source):
+                elif await read.wait(source, self._checkpoints):
                     return True
                 if decides and read.problems:
                     read.conclude()
@@ -148,6 +165,8 @@ class Reader:
         if session.reads is not None or self.observes or not rule.trust_connection:
             return None  # after one wait, the request probably has to wait again
         prefix, earlier = branch_prefix(rule.service), session.earlier
+        if _fresh_since_s(session, rule) is not None or (earlier and earlier.is_cut):
+            return None
         markers: list[str] = []
         for one in (session, *earlier.sessions) if earlier else (session,):
             if one.unnamed or not (self.is_standalone or one.is_private):
@@ -183,6 +202,8 @@ class Reader:
         wanted = {k: v for one in all_needs for k, v in one.wanted(in_snapshot=False).items()}
         absent = await _Looks(session, rule, source).absent(wanted)
         doubt = next(filter(None, (one.doubt() for one in all_needs)), None)
+        if doubt is None and _fresh_since_s(session, rule) is not None:
+            doubt = problems.no_checkpoint(source.server, "an observer writes none")
         if late := [one for one in absent if absent[one] is not Absence.NO_LOOK]:
             cause = f"{source.server} lacks the write {late[0]}"
             finding = Finding.STALE
@@ -233,6 +254,8 @@ class _Looks:
         """Why the last look has failed."""
         self.may_recover = False
         """Whether that look was the first in a row to fail, and has only lost its connection."""
+        self.checkpoints: list[str] = []
+        """Markers whose absence nothing excuses, because the primary may be the wrong one."""
         self._has_lost: bool | None = None
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
@@ -259,7 +282,9 @@ class _Looks:
                 some = missing[first : first + LOOK_MAX]
                 self.found.update(await resolved(self._source.look(self._rule, some)))
             missing = [one for one in missing if one not in self.found]
-            absent = await self._explain({one: wanted[one] for one in missing}) if missing else {}
+            absent = {one: Absence.LATE for one in missing if one in self.checkpoints}
+            if others := {one: wanted[one] for one in missing if one not in absent}:
+                absent |= await self._explain(others)
         except Exception as error:  # noqa: BLE001 - any driver
             self.failure = error
             self.may_recover = isinstance(error, ConnectionError) and not had_failed
@@ -339,6 +364,15 @@ class _Problem(NamedTuple):
     error: RendezvousError
 
 
+class _Demand(NamedTuple):
+    """Why a read needs a checkpoint."""
+
+    since_s: float
+    """The checkpoint must begin after this moment."""
+    is_fresh: bool
+    repairs: list[Needs]
+
+
 class _Read:
     """One read of the data of one rule."""
 
@@ -366,11 +400,14 @@ class _Read:
         ]
         self.problems: list[_Problem] = []
 
-    async def wait(self, source: Source) -> bool:
+    async def wait(self, source: Source, checkpoints: Checkpoints) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
         looks = _Looks(self._session, self._rule, source)
         pending: Collection[Needs] = self._needs
         changes, has_asked = self._session.changes, False
+        added = None
+        if (demand := self._demand()) is not None:
+            added = await self._add_checkpoint(source, looks, checkpoints, demand)
         for needs in pending:
             if needs.has_node:
                 is_on_primary = looks.is_on_primary(needs.session.markers)
@@ -378,6 +415,10 @@ class _Read:
                     has_asked = True
                     await needs.ask(self._left_s(needs), is_blocked=False)
         try:
+            if added is not None and (failure := added.checkpoint.failure):
+                if not failure.is_silent:
+                    await self._act(source, looks, added, self._evidence(added, Gap.NO_CHECKPOINT))
+                self._note_no_checkpoint(source.server, added)
             while blocked := await self._round(source, looks, pending):
                 await self._pause(blocked)
                 pending = blocked
@@ -400,7 +441,7 @@ class _Read:
             looks.witness.is_pooled or source.snapshot
         )
         if is_lasting and not (self.problems or has_asked or self._has_paused):
-            looks.witness.settled[self._rule.service] = changes
+            looks.witness.settle(self._session, self._rule.service, (), changes)
         return False
 
     async def wait_for_monitors(self) -> None:
@@ -413,6 +454,12 @@ class _Read:
             ):
                 self.problems.append(_Problem(needs, needs.gap_of(error), error))
                 given_up.add(key)
+        if self._session.fresh_block is not None or (self._earlier and self._earlier.is_cut):
+            is_cookie = self._session.fresh_block is None
+            needs = CheckpointNeeds(
+                self._session, self._rule, None, _IMPOSSIBLE, is_cookie=is_cookie
+            )
+            self._note_no_checkpoint(self._rule.service, needs)
         self._has_paused = clock.monotonic() - self._began_s > FREE_S
         self._charge()
 
@@ -434,6 +481,55 @@ class _Read:
             is_news = problems.reported.add((gap, self._rule.service))
         evidence.count(reasons[0] or Reason.UNAVAILABLE, warning if is_news else "")
         self._memory.has_warned = True
+
+    def _demand(self) -> _Demand | None:
+        fresh_s = _fresh_since_s(self._session, self._rule)
+        times, repairs = [] if fresh_s is None else [fresh_s], []
+        if self._earlier and self._earlier.is_cut:
+            times.append(self._session.began_s)
+        for needs in self._needs:
+            if (since_s := needs.repair_since_s()) is not None:
+                times.append(since_s)
+                repairs.append(needs)
+        return _Demand(max(times), fresh_s is not None, repairs) if times else None
+
+    async def _add_checkpoint(
+        self, source: Source, looks: _Looks, checkpoints: Checkpoints, demand: _Demand
+    ) -> CheckpointNeeds | None:
+        """Adds a checkpoint to the needs of the read, unless its server is the primary."""
+        rule, since_s, line, checkpoint = self._rule, demand.since_s, None, _IMPOSSIBLE
+        is_cookie = not demand.is_fresh and all(map(self._is_cookie, demand.repairs))
+        if source.upstream is not None and rule.trust_connection:
+            upstream, taken_s = source.upstream(), source.snapshot and source.snapshot.taken_s
+            with suppress():
+                is_primary = (taken_s is None or taken_s > since_s) and await upstream.is_primary(
+                    rule
+                )
+            if is_primary:
+                for needs in demand.repairs:
+                    needs.note_repair()
+                return None
+            known = self._memory.checkpoints.get(line := checkpoints.line(upstream, rule))
+            if known and known.serves(since_s) and (known.is_recent() or looks.in_snapshot):
+                checkpoint = known
+            else:
+                proceeds = self._proceeds or is_cookie
+                checkpoint = self._memory.checkpoints[line] = await line.take(
+                    upstream, rule, since_s, proceeds=proceeds, is_async=self._is_async
+                )
+        if checkpoint.failure is None:
+            looks.checkpoints.append(checkpoint.branch_id)
+            for needs in demand.repairs:
+                needs.note_repair()
+        elif demand.repairs and not demand.is_fresh:
+            return None  # The doubt about the context names the cause better.
+        added = CheckpointNeeds(self._session, rule, line, checkpoint, is_cookie=is_cookie)
+        self._needs.append(added)
+        return added
+
+    def _note_no_checkpoint(self, server: str, needs: CheckpointNeeds) -> None:
+        error = problems.no_checkpoint(server, needs.checkpoint.failure)
+        self.problems.append(_Problem(needs, Gap.NO_CHECKPOINT, error))
 
     async def _round(
         self, source: Source, looks: _Looks, pending: Collection[Needs]
@@ -459,6 +555,8 @@ class _Read:
             else:
                 self._note_unwatched(source, looks, needs, lacking)
         for needs, lacking in list(blocked.items()):
+            if _grace_s(needs) > 0 and looks.failure is None:
+                continue
             gap = await self._gap(source, looks, needs, lacking)
             has_monitors = needs.has_node and Absence.LATE not in lacking.values()
             known = self._evidence(needs, gap, has_monitors=has_monitors)
@@ -487,6 +585,11 @@ class _Read:
         self, source: Source, looks: _Looks, needs: Needs, awaited: list[str]
     ) -> Gap:
         """Returns the likely reason why a look has not found these markers."""
+        if isinstance(needs, CheckpointNeeds):
+            if not (needs.line and (overdue := needs.line.overdue)):
+                return Gap.LATE
+            looks.checkpoints.append(overdue)
+            return Gap.OVERDUE if await looks.absent({overdue: ""}) else Gap.LATE
         if looks.witness.detached.issuperset(awaited):
             return Gap.DETACHED
         is_committed = needs.names(awaited) and not needs.session.others_open
@@ -535,8 +638,8 @@ class _Read:
         """Lets time pass: in a wait at the node if the monitors can end it, or else asleep."""
         self._has_paused = True
         left_s = 0.0 if self._is_last_chance else max(min(map(self._left_s, blocked)), 0.0)
-        pause_s = PAUSE_SHARE * (clock.monotonic() - self._began_s)
-        pause_s = min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
+        left_s, waited_s = max(left_s, *map(_grace_s, blocked)), clock.monotonic() - self._began_s
+        pause_s = min(max(PAUSE_SHARE * waited_s, PAUSE_S_MIN), PAUSE_S_MAX)
         for needs, lacking in blocked.items():
             if needs.has_node and Absence.LATE not in lacking.values():
                 await needs.ask(left_s, is_blocked=True)
@@ -545,6 +648,7 @@ class _Read:
                     timeout_s = max(min(pause_s, left_s), PAUSE_S_MIN)
                     await needs.wait(timeout_s, continues=pause_s < left_s)
                 return
+        pause_s = min(pause_s, max(STEADY_PAUSE_S, waited_s / STEADY_LOOKS))
         await resolved((clock.sleep_async if self._is_async else time.sleep)(min(pause_s, left_s)))
         for needs in blocked:
             if needs.may_have_more(is_on_primary=False):
@@ -574,8 +678,11 @@ class _Read:
             if gap is not Gap.LOST and needs.is_closed(first):
                 detail += f". {problems.UNWATCHED}"
             error = problems.missing(source.server, first, detail)
+        if isinstance(needs, CheckpointNeeds):
+            if gap is Gap.LATE and needs.line and clock.monotonic() - self._began_s >= limit_s:
+                needs.line.overdue = first
         # The age keeps a context from spoiling the wait for a write that is yet to be made.
-        if gap is Gap.LATE and self._is_cookie(needs) and _age_s(lacking) >= limit_s:
+        elif gap is Gap.LATE and self._is_cookie(needs) and _age_s(lacking) >= limit_s:
             _overdue.add(hash((source.server, *lacking)))
             gap = Gap.OVERDUE
         self.problems.append(_Problem(needs, gap, error))
@@ -616,6 +723,8 @@ class _Read:
         return is_cookie and request.request_id == own.request_id
 
     def _is_cookie(self, needs: Needs) -> bool:
+        if isinstance(needs, CheckpointNeeds):
+            return needs.is_cookie
         is_earlier = needs.session is not self._session and self._earlier is not None
         return is_earlier and self._earlier is not None and self._earlier.patience_s is not None
 
@@ -643,6 +752,20 @@ class _Read:
 
 class _Moved(Exception):
     """The read goes to the primary."""
+
+
+def _fresh_since_s(session: Session, rule: Rule) -> float | None:
+    """Returns the moment up to which a read needs all commits. None: the read is not fresh."""
+    if session.fresh_block is not None:
+        return session.fresh_block.began_s
+    return session.began_s if rule.fresh and rule.is_fresh_for(session) else None
+
+
+def _grace_s(needs: Needs) -> float:
+    """Returns how much of `GRACE_S` is left."""
+    if isinstance(needs, CheckpointNeeds):
+        return needs.checkpoint.ended_s + GRACE_S - clock.monotonic()
+    return 0.0
 
 
 def _compare(origin: str, here: str) -> Absence:

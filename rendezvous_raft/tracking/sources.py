@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Literal, Protocol, TypeAlias
@@ -40,6 +40,9 @@ class Rule(Protocol):
     def when_late(self) -> WhenLate: ...
     @property
     def primary_after(self) -> float: ...
+    @property
+    def fresh(self) -> bool: ...
+    def is_fresh_for(self, session: Session) -> bool: ...
     def gate(self, region: str = "") -> WaitBeforeRead: ...
 
 
@@ -59,6 +62,38 @@ class StaleSnapshot(DeadlineExceeded):
 
 class MissingTable(LookupError):
     """A server has no table of markers."""
+
+
+class NoCheckpoint(Exception):
+    """No checkpoint was committed. With `is_silent`, the primary may not answer a read either."""
+
+    def __init__(self, cause: str, *, is_silent: bool = False) -> None:
+        super().__init__(cause)
+        self.is_silent = is_silent
+
+    @classmethod
+    def of_all(cls, failures: Iterable[NoCheckpoint]) -> NoCheckpoint:
+        """Returns one error for those of all servers that might have been the primary."""
+        failures = list(failures)
+        causes = "; ".join(dict.fromkeys(map(str, failures))) or "the process knows of no primary"
+        return cls(causes, is_silent=any(one.is_silent for one in failures))
+
+
+class Upstream(Protocol):
+    """The way from the server of a read to its primary. See `checkpoints.py`."""
+
+    @property
+    def key(self) -> Hashable:
+        """Equal for reads that one checkpoint can serve."""
+
+    async def is_primary(self, rule: Any, /) -> bool:
+        """Returns whether the read itself goes to a server that follows no other. Never raises."""
+
+    async def commit(self, rule: Any, timeout_s: float, /) -> str:
+        """Returns a committed marker that follows all earlier commits, or raises `NoCheckpoint`.
+
+        It joins no transaction of the application. The time limit is for each of its steps.
+        """
 
 
 class Absence(Enum):
@@ -107,17 +142,21 @@ class Witness:
         self.settled: dict[str, int] = {}
         """For each service, the `Session.changes` at which a read has had all its evidence."""
         self._lasts = lasts
+        self._settled_in: dict[str, object] = {}
+        """The `Session.fresh_block` of that read."""
         self._request: object = None
 
     def is_settled(self, session: Session, service: str) -> bool:
         """Returns whether a read needs nothing that an earlier one has not shown."""
-        return self._request is session.identity and self.settled.get(service) == session.changes
+        if self._request is not session.identity or self.settled.get(service) != session.changes:
+            return False
+        return session.fresh_block is None or session.fresh_block is self._settled_in.get(service)
 
     def settle(self, session: Session, service: str, found: Iterable[str], changes: int) -> None:
         """Notes markers that are all the evidence for a request at these `Session.changes`."""
         self.serve(session)
         self.found.update(found)
-        self.settled[service] = changes
+        self.settled[service], self._settled_in[service] = changes, session.fresh_block
 
     def serve(self, session: Session) -> None:
         """Forgets what the server has shown to another request."""
@@ -173,3 +212,5 @@ class Source:
     cheap. After True, the read passes `Reader.wait` on the primary, where it cannot move again."""
     has_lost: Callable[[Any, Sequence[str]], Awaitable[bool]] | None = None
     """Gets a rule and missing markers. Returns True if replication is unlikely to bring them."""
+    upstream: Callable[[], Upstream] | None = None
+    """None: no checkpoint is possible."""

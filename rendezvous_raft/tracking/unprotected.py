@@ -39,6 +39,8 @@ def note_read(rules: Sequence[Rule], *, is_replica: bool) -> None:
     counts on any server.
     """
     session = current_session()
+    if session is not None:  # A fresh read needs no context.
+        rules = [one for one in rules if not (session.fresh_block or one.is_fresh_for(session))]
     name = Reason.NO_REQUEST if session is None else session.unprotected
     if not (name and rules and (claim_missing_context() or is_replica)):
         return

@@ -37,6 +37,7 @@ from rendezvous_raft.instrument import (
     checkpoint,
     checkpoint_async,
     failed_markers,
+    fresh,
     redis_markers,
     suppress,
 )
@@ -45,6 +46,7 @@ from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.instrument.redis import RedisInstrumentor, RedisRule
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
+from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.flavors import resolved
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
@@ -692,3 +694,48 @@ def test_reads_outside_of_a_request_are_counted_and_can_wait(servers, instrument
     servers.finish(primary.set("order", "placed"))
     assert servers.finish(replica.get("order")) is None
     assert reads_without_evidence()["timeout"] == before.get("timeout", 0) + 1
+
+
+# Fresh reads
+
+
+def test_a_fresh_read_sees_the_writes_of_strangers(servers, instrument, connect, monkeypatch):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    instrument(fresh=True)
+    primary, replica = connect(0), connect(1)
+    for value in (b"1", b"2"):
+        servers.pause()
+        servers.primary.set("key", value)
+        with use_session(new_request()):
+            assert servers.finish(primary.get("key")) == value
+            with pytest.raises(DeadlineExceeded):
+                servers.finish(replica.get("key"))
+            with suppress():
+                servers.resume()
+            assert servers.finish(replica.get("key")) == value
+
+
+def test_a_replica_names_the_primary_for_checkpoints_that_stay_small(servers, instrument, connect):
+    instrument(timeout=60)
+    replica, sizes = connect(1), set()
+    for number in range(30):
+        servers.primary.set("key", number)
+        with fresh():
+            assert int(servers.finish(replica.get("key"))) == number
+        sizes.add(servers.primary.dbsize())
+    assert len(sizes) == 1
+
+
+def test_a_fresh_read_is_counted_while_the_primary_takes_no_write(
+    servers, instrument, connect, monkeypatch, caplog
+):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 0.05)
+    costs, replica = Costs(monkeypatch, caplog), connect(1)
+    instrument(**generated())
+    servers.primary.client_pause(600_000, all=False)
+    try:
+        with fresh():
+            assert servers.finish(replica.get("key")) is None
+    finally:
+        servers.primary.client_unpause()
+    assert (costs.counted, costs.pauses) == ({"no_checkpoint": 1}, 0)

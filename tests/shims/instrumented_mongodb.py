@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -31,6 +31,7 @@ from rendezvous_raft import (
     DeadlineExceeded,
     RendezvousContext,
     Unavailable,
+    VisibilityUnknown,
     current_context,
     use_context,
 )
@@ -43,6 +44,7 @@ from rendezvous_raft.instrument import (
     checkpoint_async,
     confirm_writes,
     failed_markers,
+    fresh,
     moved_reads,
     suppress,
 )
@@ -54,6 +56,7 @@ from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BRANCHES_PER_ITEM_MAX, MARKER_TABLE
 from rendezvous_raft.shims.mongodb import MongoDbShim
 from rendezvous_raft.shims.tracking import WRITTEN
+from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.flavors import resolved
 
 POSTS = Rule(service="posts", patterns=["blog.items"], regions=["eu", "us"], timeout=0.02)
@@ -478,6 +481,35 @@ class InstrumentationContract:
         (branch,) = rendezvous_server.open_branches()
         with suppress():
             until_sync(lambda: branch in members.markers(), timeout_s=None)
+
+    @in_thread
+    def test_a_fresh_read_sees_the_writes_of_strangers(self, client, members, monkeypatch):
+        monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+        before = members.markers()
+        with fresh():
+            assert members.run(members.primary.count_documents({})) == 2
+        assert members.markers() == before
+        with ExitStack() as stack:
+            with members.paused():
+                members.run(members.primary.delete_many({}))
+                stack.enter_context(fresh())
+                with pytest.raises(DeadlineExceeded):
+                    members.run(members.secondary.find_one())
+                stack.enter_context(unseen := ExitStack())
+                unseen.enter_context(suppress())
+            unseen.close()
+            assert members.run(members.secondary.find_one()) is None
+
+    @in_thread
+    def test_a_fresh_read_gives_up_on_a_silent_primary(self, client, members, monkeypatch):
+        monkeypatch.setattr(checkpoints, "ANSWER_S", 0.2)
+        pid = members.run(members.clients[0].admin.command("serverStatus"))["pid"]
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            with fresh(), pytest.raises(VisibilityUnknown, match="no checkpoint"):
+                members.run(members.secondary.find_one())
+        finally:
+            os.kill(pid, signal.SIGCONT)
 
     @in_thread
     def test_failed_writes(self, members, client, rendezvous_server):

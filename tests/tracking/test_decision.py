@@ -54,6 +54,8 @@ CANNOT_LOOK  -              early | fail    proceed fail    proceed proceed proc
 CANNOT_LOOK  monitors       early | wait    wait    wait    wait    wait    wait
 OVERFLOW     move           early | fail    proceed fail    move    move    move
 OVERFLOW     monitors       early | wait    wait    wait    proceed proceed proceed
+NO_CHECKPOINT -             early | fail    proceed fail    proceed proceed proceed
+NO_CHECKPOINT move          early | fail    proceed move    move    move    move
 UNKNOWN      move           early | fail    proceed fail    move    move    move
 OLD_SNAPSHOT move           early | fail    proceed fail    proceed proceed proceed
 REFUSED      -              early | fail    fail    fail    proceed proceed proceed

@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import sys
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
@@ -25,6 +26,7 @@ from rendezvous_raft.instrument.sql.link import Address, Link
 from rendezvous_raft.instrument.sql.primary import Route
 from rendezvous_raft.instrument.sql.tracked import Tracked
 from rendezvous_raft.instrument.sql.twins import twins
+from rendezvous_raft.instrument.sql.upstream import Primaries
 from rendezvous_raft.shims.sql_drivers import of_this_thread, packages_of, unwrapped
 from rendezvous_raft.system import clock
 
@@ -41,7 +43,7 @@ ADAPTERS = {
     "sqlalchemy.orm": "rendezvous_raft.instrument.sql.adapters.sqlalchemy_orm",
 }
 MAPPERS = ("django.db.backends.utils", "sqlalchemy", "asyncpg.connection")
-"""The modules whose hooks send a read to the primary. Only `when_late` needs them."""
+"""The modules whose hooks find the primary. Only `when_late` and `fresh` need them."""
 CATALOGS_MAX = 1_000
 """Databases whose answers a process remembers."""
 
@@ -67,6 +69,8 @@ class SqlInstrumentor(OrderedInstrumentor):
         """For each key of `routes` that has failed, when reads may try it again."""
         self.routes: dict[tuple[Address, Address], Route] = {}
         """For moved reads, by their replica and the other server."""
+        self.primaries = Primaries(_configured_databases)
+        """For checkpoints."""
 
     @property
     def writers(self) -> dict[str, tuple[Address, str]]:
@@ -116,7 +120,7 @@ class SqlInstrumentor(OrderedInstrumentor):
         """Returns what is known about a connection."""
         key = id(link.connection)
         if key not in self._connections:
-            self._connections.setdefault(key, Tracked(link))
+            self.primaries.note(link, self._connections.setdefault(key, Tracked(link)).address)
             weakref.finalize(link.connection, self._forget, key, os.getpid())
         tracked = self._connections[key]
         if (
@@ -184,7 +188,7 @@ class SqlInstrumentor(OrderedInstrumentor):
 
     @classmethod
     def _modules(cls, rules: Iterable[Rule]) -> tuple[str, ...]:
-        moves = any(rule.when_late == "primary" for rule in rules)
+        moves = any(rule.when_late == "primary" or rule.fresh for rule in rules)
         return *cls.libraries, *(MAPPERS if moves else ())
 
     def _add(self, library: str) -> None:
@@ -242,6 +246,15 @@ def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
     modules = packages_of(connection) - _unusable
     links = (adapter(name).link_to(connection) for name in libraries if name in modules)
     return next(links, None)
+
+
+def _configured_databases() -> Iterator[tuple[bool, Address]]:
+    for library in ("django.db.backends.utils", "sqlalchemy"):
+        if library in sys.modules and library not in _unusable:
+            with suppress(
+                Exception
+            ):  # tidy: allow swallowing: it is imported, but may not be set up
+                yield from adapter(library).databases()
 
 
 def _hooks(library: str, instrumentor: SqlInstrumentor | None) -> list[tuple[Any, str, Hook]]:

@@ -48,13 +48,20 @@ class Address(NamedTuple):
     role: str
     """What else the answers depend on: the user, the options, and whether it is a standby.
 
-    The address of a twin has the options for encryption here, as the query of a URL.
+    The address of a twin has the options for encryption here, as the query of a URL. That of a twin
+    for checkpoints also has its login, so only `server` is fit for a message.
     """
 
     @property
     def server(self) -> str:
         """`host:port/database`."""
         return f"{self.host}:{self.port}/{self.database}"
+
+    @property
+    def login(self) -> dict[str, str]:
+        """The user and the password in the address of a twin. Empty: those of its original."""
+        options = parse_qsl(self.role, keep_blank_values=True)
+        return {name: value for name, value in options if name in {"user", "password"}}
 
 
 Reopen = Callable[[], AbstractAsyncContextManager["Link"]]
@@ -113,6 +120,10 @@ class Link(ABC):
 
         With an address, that connection is a twin for `primary.py`.
         """
+
+    def login(self) -> dict[str, str]:
+        """Returns the `Address.login` with which a twin logs in as this connection has."""
+        return {}
 
     def options(self) -> Hashable:
         """Returns what two connections to one `Address` must have in common to share a twin."""
@@ -177,7 +188,7 @@ def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[s
         return dict(parameters)
     place = {"host": address.host, "port": address.port, "dbname": address.database}
     choice = {"hostaddr": "", "target_session_attrs": "any", "connect_timeout": CONNECT_S_MAX}
-    return {**parameters, **place, **choice, **dict(parse_qsl(address.role))}
+    return {**parameters, **place, **choice, **dict(parse_qsl(address.role)), **address.login}
 
 
 def as_text(value: object, encoding: str = "utf-8") -> str:

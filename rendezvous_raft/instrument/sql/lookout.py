@@ -18,6 +18,7 @@ from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.dialects import batches
 from rendezvous_raft.instrument.sql.link import Link, Status
 from rendezvous_raft.instrument.sql.tracked import Owner
+from rendezvous_raft.instrument.sql.upstream import SqlUpstream
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
@@ -97,6 +98,7 @@ class Lookout:
             peer.witness,
             self._explain,
             has_lost=self._has_lost,
+            upstream=self._upstream,
             **functions,
         )
 
@@ -128,6 +130,9 @@ class Lookout:
                 peer.witness.identity = rows[0][1]
                 self._note_backend(rows[0][0])
         return peer.witness
+
+    def _upstream(self) -> SqlUpstream:
+        return SqlUpstream(self._owner, self._link, self._aside, self.identify)
 
     async def _explain(self, rule: Rule, missing: Mapping[str, str]) -> dict[str, Absence]:
         await self._identify_writer(list(missing))

@@ -18,6 +18,7 @@ from rendezvous_raft.instrument.sql.link import Address, Link, Peer, Status
 from rendezvous_raft.instrument.sql.prepared import Prepared
 from rendezvous_raft.instrument.sql.privileges import Doubt
 from rendezvous_raft.instrument.sql.state import Outcome, State
+from rendezvous_raft.instrument.sql.upstream import Primaries
 from rendezvous_raft.tracking.reads import Reader
 from rendezvous_raft.tracking.writes import Write
 
@@ -30,6 +31,7 @@ class Owner(Protocol):
     reader: Reader
     pooled: set[str]
     real_names: dict[str, str]
+    primaries: Primaries
 
     @property
     def active_rules(self) -> list[Rule]: ...

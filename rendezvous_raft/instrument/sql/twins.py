@@ -1,4 +1,4 @@
-"""Keeps our own connections to primaries, on which moved reads run. See `primary.py`.
+"""Keeps our own connections to primaries, for `primary.py` and `upstream.py`.
 
 A twin is opened like one connection of the application, but to another address. A read has it for
 one statement. Twins are few and close when idle, so lag cannot use up a primary's connections.
@@ -31,13 +31,15 @@ TWINS_MAX = 8
 """Connections of one process to one database. Further reads wait for one, or for their replica."""
 IDLE_S = 1.0
 """A twin closes when it has been unused for this time, or at the latest for twice this time."""
+WATCH_S = 0.1
+"""By how much a twin can exceed a time limit."""
 
 
 @dataclass(eq=False, slots=True)
 class Twin:
     """One connection of ours."""
 
-    address: Address
+    address: Address = field(repr=False)
     kind: Hashable
     """What a read must have in common with the first one to use this twin too."""
     loop: asyncio.AbstractEventLoop | None
@@ -74,26 +76,57 @@ class Twin:
         """Breaks the connection if the block takes longer."""
         # The driver may close its descriptor, whose number then goes to another socket.
         copy = _socket.socket(fileno=_socket.dup(self.link.fileno()))
-        running = _unpatched("allocate_lock")()
-        running.acquire()
-
-        def watch() -> None:
-            if not running.acquire(timeout=max(timeout_s, 0.0)):
-                self.has_expired = True
-                with ignore(OSError):
-                    copy.shutdown(_socket.SHUT_RDWR)
-            copy.close()
-
-        _unpatched("start_new_thread")(watch, ())
         try:
+            _watchdog.watch(copy, self, clock.monotonic() + timeout_s)
             yield
         finally:
-            running.release()
+            _watchdog.release(copy)
 
     def close(self) -> None:
         """Closes the connection. No driver waits for its server to do that."""
         with ignore(Exception), suppress():  # tidy: allow swallowing: it is broken already
             run_now(self._stack.aclose())
+
+
+class _Watchdog:
+    """One thread for all time limits, because a thread for each costs more than a checkpoint."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Starts anew, as in a child process."""
+        self._watched: dict[_socket.socket, tuple[Twin, float]] = {}
+        self._lock = _unpatched("allocate_lock")()
+        self._is_running, self._used_s = False, 0.0
+
+    def watch(self, socket: _socket.socket, twin: Twin, deadline_s: float) -> None:
+        """Shuts the socket of a twin down at the deadline, unless it was released."""
+        with self._lock:
+            self._watched[socket], self._used_s = (twin, deadline_s), clock.monotonic()
+            if not self._is_running:
+                _unpatched("start_new_thread")(self._run, (_unpatched("allocate_lock")(),))
+                self._is_running = True
+
+    def release(self, socket: _socket.socket) -> None:
+        """Ends the watch, and closes the socket."""
+        with self._lock:
+            self._watched.pop(socket, None)
+        socket.close()
+
+    def _run(self, never_free: Any) -> None:
+        while True:
+            never_free.acquire(timeout=WATCH_S)  # `time.sleep` may be that of gevent
+            with self._lock:
+                now_s = clock.monotonic()
+                for socket, (twin, deadline_s) in self._watched.items():
+                    if now_s >= deadline_s:
+                        twin.has_expired = True
+                        with ignore(OSError):
+                            socket.shutdown(_socket.SHUT_RDWR)
+                if not self._watched and now_s > self._used_s + IDLE_S:
+                    self._is_running = False
+                    return
 
 
 class Twins:
@@ -171,11 +204,6 @@ class Twins:
         self._plan_sweep()
 
 
-twins = Twins()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=twins.leave_to_parent)
-
-
 def _unpatched(name: str) -> Any:
     """Returns a function for real threads. No greenlet runs while a driver waits in C."""
     if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("_thread"):
@@ -190,3 +218,9 @@ def _close_on_its_loop(twin: Twin) -> None:
             twin.loop.call_soon_threadsafe(twin.close)
             return
     twin.close()
+
+
+twins, _watchdog = Twins(), _Watchdog()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=twins.leave_to_parent)
+    os.register_at_fork(after_in_child=_watchdog.reset)

@@ -117,7 +117,7 @@ class Servers:
                 for step in (store.kill, store.restart):
                     asyncio.run_coroutine_threadsafe(step(region), loop).result()
         self.urls = {region: store.url(region) for region in store.regions}
-        self._link, self._loop = store.link, loop
+        self._store, self._link, self._loop = store, store.link, loop
         self._admins = {
             region: stack.enter_context(
                 pymysql.connect(**mysql_options(url), autocommit=True)
@@ -158,6 +158,17 @@ class Servers:
         while not self.is_mysql and self.sql(UNCONFIRMED):
             pass
         self._turn(self._link.cut)
+
+    @contextmanager
+    def replicating(self):
+        self._turn(self._link.heal)
+        try:
+            yield
+        finally:
+            self._turn(self._link.cut)
+
+    def kill(self, region):
+        asyncio.run_coroutine_threadsafe(self._store.kill(region), self._loop).result()
 
     @contextmanager
     def paused(self):

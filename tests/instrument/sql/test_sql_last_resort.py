@@ -12,7 +12,7 @@ from support.generated_rules import Costs, generated
 from rendezvous_raft import RendezvousContext, current_context
 from rendezvous_raft.context import serving
 from rendezvous_raft.context.lineage import CUT_OFF, Lineage
-from rendezvous_raft.instrument import checkpoint, receiving
+from rendezvous_raft.instrument import receiving
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.propagation import context_headers, update_context
 from rendezvous_raft.propagation.calls import IncomingCall
@@ -169,7 +169,7 @@ def test_a_copy_does_not_wait_for_the_writes_of_its_original(rig, costs):
 
 
 @using(["psycopg"])
-def test_a_full_context_costs_the_callee_one_warning_and_its_caller_nothing(rig, costs):
+def test_a_full_context_costs_nothing_on_the_primary(rig, costs):
     rig.instrument(standalone=True, **generated())
     primary = rig.connect()
     with called():
@@ -185,12 +185,7 @@ def test_a_full_context_costs_the_callee_one_warning_and_its_caller_nothing(rig,
                 primary.execute(BUMP)
         update_context(callee.response_headers())
         assert primary.execute(READ) == []
-        checkpoint(primary.raw)  # the remedy
-        with called(context_headers()):
-            assert primary.execute(READ) == []
-    assert (costs.pauses, costs.counted) == (0, {"cannot_know": 2})
-    (warning,) = costs.warnings
-    assert "checkpoint" in warning
+    assert (costs.pauses, costs.counted, costs.warnings) == (0, {}, [])
 
 
 @using(["psycopg", "asyncpg"])

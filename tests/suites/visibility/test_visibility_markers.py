@@ -1,12 +1,13 @@
 """Random lives of requests whose reads look for markers, standalone and with a cluster.
 
 No read precedes its data unless it is counted, and visible data is read. The judge knows only the
-datastore and the steps. It allows one gap: a write that is lost, or still open, an hour after it
-began.
+datastore and the steps. It allows two gaps: a write that is lost, or still open, an hour after it
+began, and a lost write for which a context had no room.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 import textwrap
@@ -24,12 +25,12 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from support.cluster import DAY, HOUR, MINUTE
-from visibility_deployment import RULES, Deployment, Work, released
+from visibility_deployment import CHECKPOINT_S, RULES, Deployment, Work, released
 
 from chaos.benches.virtual_time import VirtualLoop, advance, run_virtual
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.protocol.limits import CONTEXT_BRANCHES_MAX
-from rendezvous_raft.tracking import needs, origins, reads, writes
+from rendezvous_raft.tracking import checkpoints, needs, origins, reads, writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -243,10 +244,50 @@ class Markers(RuleBasedStateMachine):
             arrival.cancel()
         lacking = [one for one in needed if one not in server.data and one.state != "rolled back"]
         JUDGED.update([result.partition("(")[0]] + ["guarded"] * bool(needed))
+        if step.past.is_vague and len(self.world.transactions) > CONTEXT_BRANCHES_MAX:
+            lacking = [one for one in lacking if not one.is_lost]
         if result == "read" and not all(one.is_in_gap for one in lacking):
             self.fault(STALE, lacking)
         if expected and result not in expected:
             self.fault(BLOCKED, result)
+
+    @rule()
+    def cut_or_restore_checkpoints(self):
+        self.world.takes_checkpoints = not self.world.takes_checkpoints
+
+    @rule(
+        host=hosts,
+        shard=shards,
+        after_s=st.sampled_from([CHECKPOINT_S / 2, 2 * CHECKPOINT_S]),
+        how=st.sampled_from(["stuck", "move", "catch up", "fail over"]),
+    )
+    def read_fresh(self, host, shard, after_s, how):
+        """A stranger writes between the starts of two fresh requests, which may overlap."""
+        world, shard, process = self.world, self.world.shards[shard], self.processes[host]
+        options = {"when_late": "primary"} if how == "move" else {}
+        chosen = replace(RULES["shop"], timeout=SHORT_S, **options)
+
+        async def visit():
+            work, committed = world.visit(process), set(shard.primary.data)
+            work.call.session = work.session.fresh_from_now()
+            server, result = await world.query(work, shard.replica, chosen)
+            return result, [one for one in committed - server.data if not one.is_lost]
+
+        async def overlap():
+            first = asyncio.create_task(visit())
+            await asyncio.sleep(after_s)
+            shard.fail_over() if how == "fail over" else shard.replicate()
+            world.write_as_stranger(shard)
+            if how == "catch up":
+                world.replicate_soon(shard)
+            return await asyncio.gather(first, visit(), asyncio.sleep(0.01))
+
+        for result, lacking in self.run(overlap)[:2]:
+            JUDGED["fresh"] += result == "read"
+            if result == "read" and lacking:
+                self.fault(STALE, lacking)
+            if result != "read" and world.takes_checkpoints and how in {"move", "catch up"}:
+                self.fault(BLOCKED, result)
 
     def expected(self, step, needed, *, on_primary):
         """Returns the results that a read may have if it must go ahead, or else none."""
@@ -312,7 +353,7 @@ def test_no_read_precedes_its_data_and_visible_data_is_read():
     examples = max(50, settings().max_examples // 4)
     search = settings(max_examples=examples, stateful_step_count=30, phases=[Phase.generate])
     run_state_machine_as_test(Markers, settings=search)
-    assert min(JUDGED[one] for one in ("guarded", "read", "DeadlineExceeded")) > 0
+    assert min(JUDGED[one] for one in ("guarded", "fresh", "read", "DeadlineExceeded")) > 0
 
 
 # Planted faults
@@ -334,6 +375,10 @@ FAULTS = {
         STALE, reads._Read, "_give_up", "self.problems.append(", "list("),
     "a response is ignored": (
         STALE, Session, "learn", "!= self.request_id", "== self.request_id"),
+    "a request shares a checkpoint that began before it": (
+        STALE, checkpoints.Checkpoint, "serves", "self.began_s >", "self.ended_s >"),
+    "a fresh read without a checkpoint is not counted": (
+        STALE, reads._Read, "_note_no_checkpoint", "self.problems.append(", "list("),
 }  # fmt: skip
 RARE = {"a write replaces markers that its server lacks", "a reader ignores the horizon"}
 """These take the longest to show."""

@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import re
 from dataclasses import dataclass, field
+from functools import partial
 
 from support.cluster import DAY
 from visibility_world import Transport, World
@@ -17,21 +18,22 @@ from visibility_world import Transport, World
 from chaos.benches.fake_clock import WALL_BEGIN_MS
 from rendezvous_raft import RendezvousError, Unavailable
 from rendezvous_raft.client import background, evidence
-from rendezvous_raft.context import use_session
+from rendezvous_raft.context import session, use_session
 from rendezvous_raft.instrument import arrivals
 from rendezvous_raft.instrument.instrumentor import Rule
 from rendezvous_raft.propagation import calls, cookie
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.tracking import needs, outages, reads, registrar, writes
+from rendezvous_raft.tracking import checkpoints, needs, outages, reads, registrar, writes
 from rendezvous_raft.tracking.origins import Origin
-from rendezvous_raft.tracking.sources import Source, Witness
+from rendezvous_raft.tracking.sources import NoCheckpoint, Source, Witness
 
 SERVICES = ("shop", "media")
 RULES = {name: Rule(service=name, regions=["us"]) for name in SERVICES}
 COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=0.05, max_age_s=100 * DAY)
 EDGE = arrivals.Arrivals(start_requests=True, cookie=COOKIE)
+CHECKPOINT_S = 0.004
 _numbers = itertools.count()
 
 
@@ -136,6 +138,25 @@ class Work:
         return self.call.session
 
 
+@dataclass
+class Upstream:
+    """The way to the primary of a server. The answer to a checkpoint takes some time."""
+
+    world: Deployment
+    key: Server
+
+    async def is_primary(self, rule):
+        return self.key is self.key.shard.primary
+
+    async def commit(self, rule, timeout_s):
+        if not self.world.takes_checkpoints:
+            raise NoCheckpoint("the primary is down", is_silent=True)
+        branch_id = f"{rule.service}-{writes.ServerClock(self.world.clock.wall_ms()).ulid()}"
+        self.key.shard.commit(added=[branch_id])
+        await asyncio.sleep(CHECKPOINT_S)
+        return branch_id
+
+
 class Outage(Transport):
     async def send(self, call, attempt):
         if self.world.is_down:
@@ -153,7 +174,8 @@ class Deployment(World):
         self.transactions, self.open_writes, self.queued = [], {}, []
         self.process = Process(None)
         self.has_cluster = False
-        for module in (reads, needs, outages, writes):
+        self.takes_checkpoints = True
+        for module in (reads, needs, outages, writes, checkpoints, session):
             patch.setattr(module, "clock", self)
         patch.setattr(cookie, "time", self.time)
         patch.setattr(arrivals, "_ids", self.us._ids)
@@ -313,6 +335,7 @@ class Deployment(World):
 
         def source(of, **more):
             origin, witness = of.shard.place, process.connection(of)
+            more["upstream"] = partial(Upstream, self, of)
             return Source("db:5432/app", of.look, lambda: origin, None, witness, of.explain, **more)
 
         async def move(rule, left_s):
@@ -330,6 +353,11 @@ class Deployment(World):
         except RendezvousError as error:
             return chosen[-1], repr(error)
         return chosen[-1], "read" if evidence.reads_without_evidence() == before else "counted"
+
+    def write_as_stranger(self, shard):
+        """Commits without a marker or a context, as a program in another language does."""
+        shard.commit(transaction := Transaction(shard, "shop", self.monotonic(), "committed"))
+        return transaction
 
     def replicate_soon(self, shard):
         return asyncio.get_running_loop().call_later(0.01, shard.replicate)

@@ -71,7 +71,7 @@ class AsyncpgLink(Link):
         if text.startswith("SHOW"):  # without a name, the prepared statement does not last
             shown = await self.connection._get_statement(text, None, use_cache=False)
             return as_rows(await protocol.bind_execute(shown, (), "", 0, False, None))
-        if not text.lstrip().startswith("SELECT"):
+        if not text.lstrip().startswith(("SELECT", "WITH")):
             await protocol.query(text, None)
             return []
         # COPY takes one round trip, and needs neither a prepared statement nor a codec.
@@ -83,6 +83,12 @@ class AsyncpgLink(Link):
         await protocol.copy_out(f"COPY ({text}) TO STDOUT (FORMAT csv)", receive, None)
         return list(csv.reader(io.StringIO(as_text(received))))
 
+    def login(self) -> dict[str, str]:
+        """See `Link.login`."""
+        settings = self.connection._params
+        password = settings.password or ""  # a function that returns one stays that of the reader
+        return {"user": settings.user} | ({"password": password} if type(password) is str else {})
+
     def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         old = self.connection
@@ -90,7 +96,7 @@ class AsyncpgLink(Link):
         if address is not None:
             host, port = address.host or "localhost", address.port
             place = f"{host}/.s.PGSQL.{port}" if host.startswith("/") else (host, port)
-            parameters = parameters._replace(database=address.database)
+            parameters = parameters._replace(database=address.database, **address.login)
             records = old._protocol.get_record_class()
         connect = partial(
             connect_utils._connect_addr,
@@ -146,6 +152,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         yield asyncpg.Connection, name, _execute
     yield asyncpg.Connection, "copy_records_to_table", _copy_records
     yield asyncpg.Connection, "_prepare", _prepare
+    yield asyncpg.Connection, "__init__", _open
     yield asyncpg.Connection, "_cleanup", _close
     yield PreparedStatement, "_PreparedStatement__do_execute", _execute_prepared
     yield Cursor, "_init", _execute_prepared
@@ -226,6 +233,13 @@ async def _call(
             return await send()
         finally:
             tracked.is_in_call = False
+
+
+def _open(
+    owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
+) -> None:
+    original(connection, *arguments, **options)
+    owner.primaries.note(AsyncpgLink(connection))
 
 
 def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorWrapper
 
@@ -19,12 +21,23 @@ from rendezvous_raft.instrument.sql import primary
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.link import Address, Link
 from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor, Result, fetch
+from rendezvous_raft.instrument.sql.upstream import with_login
 from rendezvous_raft.tracking.flavors import run_now
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields the hooks."""
     yield CursorWrapper, "_execute", _execute
+
+
+def databases() -> Iterator[tuple[bool, Address]]:
+    """See `Primaries.configured`."""
+    for alias in sorted(connections, key=lambda alias: alias != DEFAULT_DB_ALIAS):
+        with suppress(ImproperlyConfigured):  # the driver of another database may be missing
+            if (vendor := connections[alias].vendor) in {"mysql", "postgresql"}:
+                options, is_mysql = _options(connections.settings[alias]), vendor == "mysql"
+                for address in primary.addresses_in(options, is_mysql=is_mysql):
+                    yield is_mysql, with_login(address, options)
 
 
 def _execute(
@@ -64,6 +77,10 @@ def _addresses(own: Any) -> Iterator[Address]:
             alias == DEFAULT_DB_ALIAS and connections[alias].vendor == own.vendor
         )
         if alias != own.alias and is_alike:
-            given = {"host": settings["HOST"], "port": settings["PORT"], "db": settings["NAME"]}
-            options = settings["OPTIONS"] | {name: given[name] for name in given if given[name]}
-            yield from primary.addresses_in(options, is_mysql=own.vendor == "mysql")
+            yield from primary.addresses_in(_options(settings), is_mysql=own.vendor == "mysql")
+
+
+def _options(settings: dict[str, Any]) -> dict[str, Any]:
+    names = {"host": "HOST", "port": "PORT", "db": "NAME", "user": "USER", "password": "PASSWORD"}
+    given = {option: settings[name] for option, name in names.items() if settings[name]}
+    return {**settings["OPTIONS"], **given}

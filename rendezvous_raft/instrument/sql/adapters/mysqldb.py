@@ -91,12 +91,21 @@ class MysqldbLink(MysqlLink):
         result = self.connection.store_result()
         return as_rows(result and result.fetch_row(0))
 
+    def login(self) -> dict[str, str]:
+        """See `Link.login`."""
+        given = _settings[self.connection].keywords if self.connection in _settings else {}
+        password = given.get("password") or given.get("passwd") or ""
+        return {"user": given["user"], "password": password} if "user" in given else {}
+
     def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         connect = _settings.get(self.connection)
         if connect is not None and address is not None:
             options = connect.keywords | place_of(address) | {"connect_timeout": CONNECT_S_MAX}
             options["db" if "db" in options else "database"] = address.database
+            if "password" in address.login:
+                options.pop("passwd", None)
+            options |= address.login
             if not options["unix_socket"]:
                 del options["unix_socket"]
             connect = partial(Connection, *connect.args, **options)
@@ -138,10 +147,11 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
 
 
 def _connect(
-    _: object, original: Hook, connection: Any, /, *arguments: Any, **options: Any
+    owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
     _settings[connection] = partial(Connection, *arguments, **options)
     original(connection, *arguments, **options)
+    owner.primaries.note(MysqldbLink(connection))
 
 
 def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:

@@ -98,6 +98,11 @@ class PsycopgLink(Link):
         """See `Link.begin`."""
         await self.run(self.connection._get_tx_start_command().decode())
 
+    def login(self) -> dict[str, str]:
+        """See `Link.login`."""
+        pgconn = self.connection.pgconn
+        return {"user": as_text(pgconn.user), "password": as_text(pgconn.password)}
+
     def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         info = self.connection.info
@@ -105,9 +110,8 @@ class PsycopgLink(Link):
         parameters = redirected(info.get_parameters(), address)
         if address is not None:
             parameters["client_encoding"] = info.parameter_status("client_encoding")
-        connect = partial(
-            kind.connect, **parameters, password=info.password or None, autocommit=True
-        )
+        parameters.setdefault("password", info.password or None)
+        connect = partial(kind.connect, **parameters, autocommit=True)
 
         @asynccontextmanager
         async def reopen() -> AsyncGenerator[Link]:
@@ -160,6 +164,7 @@ def link_to(connection: Any) -> Link | None:
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields the hooks."""
     yield psycopg.Pipeline.__base__, "_process_results", _note_results
+    yield psycopg.BaseConnection, "__init__", _open
     for prefix, a, call, stream, copy_ in (
         ("", "", _call, _stream, _copy),
         ("Async", "a", _call_async, _stream_async, _copy_async),
@@ -364,6 +369,13 @@ async def _copy_async(
     lock, call = _around(owner, cursor, arguments, options)
     async with lock, call, original(cursor, *arguments, **options) as transfer:
         yield transfer
+
+
+def _open(
+    owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
+) -> None:
+    original(connection, *arguments, **options)
+    owner.primaries.note(PsycopgLink(connection))
 
 
 def _close(owner: SqlInstrumentor, original: Hook, connection: Any) -> None:

@@ -89,6 +89,11 @@ class Psycopg2Link(Link):
             getattr(extensions.connection, verb.lower())(self.connection)
         await super().end(verb)
 
+    def login(self) -> dict[str, str]:
+        """See `Link.login`."""
+        info = self.connection.info
+        return {"user": info.user, "password": info.password or ""}
+
     def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         dsn = extensions.make_dsn(self.connection.dsn, password=self.connection.info.password)
@@ -279,12 +284,14 @@ def _report(kind: str) -> None:
 
 
 def _connect(
-    _: object, original: Hook, dsn: str, connection_factory: Any = None, **options: Any
+    owner: SqlInstrumentor, original: Hook, dsn: str, connection_factory: Any = None, **options: Any
 ) -> Any:
     if any(options.values()):  # the application polls for the results itself
         return original(dsn, connection_factory=connection_factory, **options)
     factory = _extend(connection_factory or extensions.connection, _Connection)
-    return _convert(original(dsn, connection_factory=factory, **options), _Connection)
+    connection = _convert(original(dsn, connection_factory=factory, **options), _Connection)
+    owner.primaries.note(Psycopg2Link(connection))
+    return connection
 
 
 def _execute(

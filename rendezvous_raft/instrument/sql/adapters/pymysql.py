@@ -84,12 +84,20 @@ class PymysqlLink(MysqlLink):
                 return True
         return self._has_flag()
 
+    def login(self) -> dict[str, str]:
+        """See `Link.login`."""
+        one = self.connection
+        return {"user": as_text(one.user), "password": as_text(one.password, "latin1")}
+
     def reopener(self, address: Address | None = None) -> Reopen:
         """See `Link.reopener`."""
         settings = vars(self.connection) | dict.fromkeys(("_sock", "_rfile", "_result"))
         if address is not None:
             settings |= place_of(address) | {"db": address.database or None, "_secure": False}
             settings |= {"server_public_key": None, "_read_timeout": CONNECT_S_MAX}
+            settings |= address.login
+            if isinstance(password := settings["password"], str):
+                settings["password"] = password.encode("latin1")  # as the driver does
 
         @asynccontextmanager
         async def reopen() -> AsyncGenerator[Link]:
@@ -165,3 +173,4 @@ def _connect(
     owner.closed(connection)
     diagnostics_of.pop(connection, None)
     original(connection, *arguments, **options)
+    owner.primaries.note(PymysqlLink(connection))

@@ -24,6 +24,7 @@ from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor
 from rendezvous_raft.instrument.sql.link import Address, Link
 from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor, Result, fetch
+from rendezvous_raft.instrument.sql.upstream import with_login
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import run_now
@@ -40,6 +41,14 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     yield Engine, "connect", _note_engine  # it may be older than the instrumentation
     yield _ConnectionRecord, "_ConnectionRecord__connect", _set_up
     yield DefaultExecutionContext, "create_cursor", _create_cursor
+
+
+def databases() -> Iterator[tuple[bool, Address]]:
+    """See `Primaries.configured`."""
+    for is_mysql in (False, True):
+        for options in _options(is_mysql=is_mysql):
+            for address in primary.addresses_in(options, is_mysql=is_mysql):
+                yield is_mysql, with_login(address, options)
 
 
 def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
@@ -118,6 +127,12 @@ def _send(connection: Any, like: Any, execute: Hook, twin: Link) -> Result:
 
 def _addresses(own: Any) -> Iterator[Address]:
     is_mysql = own.dialect.name != "postgresql"
+    for options in _options(is_mysql=is_mysql):
+        yield from primary.addresses_in(options, is_mysql=is_mysql)
+
+
+def _options(*, is_mysql: bool) -> Iterator[dict[str, Any]]:
+    """Yields the arguments with which each engine for one kind of server connects."""
     for engine in filter(None, [one() for one in _engines.keyrefs()]):
         name = engine.dialect.name
         if name in SQLALCHEMY_DIALECTS and (name != "postgresql") == is_mysql:
@@ -126,4 +141,4 @@ def _addresses(own: Any) -> Iterator[Address]:
             is_own = getattr(creator, "__module__", "") == "sqlalchemy.engine.create"
             known = inspect.getclosurevars(creator).nonlocals if is_own else {}
             if options := known.get("cparams") or engine.url.translate_connect_args():
-                yield from primary.addresses_in(options, is_mysql=is_mysql)
+                yield options

@@ -1,0 +1,145 @@
+"""Gives a read evidence for writes that no context names. It is Raft's ReadIndex for a datastore.
+
+A checkpoint is a marker without data. A server that shows it has everything that its primary had
+committed when the checkpoint began. So it serves every read that needs the commits up to an earlier
+moment: the start of a fresh request, or the arrival of a full or unreadable context.
+
+A process has one checkpoint in flight for each server that it reads. Reads that need a younger one
+wait for its end, and then share the next. All times are those of this process's monotonic clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+from collections.abc import Hashable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.blocks import suppress
+from rendezvous_raft.tracking.sources import NoCheckpoint, Rule, Upstream
+
+ANSWER_S = 1.0
+"""How long a primary may take for one step of a checkpoint, if the read can proceed without it."""
+GRACE_S = 0.025
+"""A new checkpoint is always a little late. For this time, a read neither moves nor gives up."""
+USABLE_S = 60.0
+"""A request that lasts longer takes another checkpoint, because markers get deleted or lost."""
+BACK_OFF = 5
+"""After a failure, reads proceed without an attempt for so many times the failure's duration."""
+STUCK_S = 30.0
+"""How long reads do not wait for a server that still lacks an overdue checkpoint."""
+LINES_MAX = 1_000
+"""Servers whose checkpoints a process remembers."""
+_STEPS_MAX = 3
+"""How many slow steps of another read's checkpoint a read waits for."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """One attempt to commit a checkpoint."""
+
+    began_s: float
+    ended_s: float
+    branch_id: str = ""
+    failure: NoCheckpoint | None = None
+
+    def serves(self, since_s: float) -> bool:
+        """Returns whether it is about all that was committed before a moment."""
+        return self.began_s > since_s
+
+    def is_recent(self) -> bool:
+        """See `USABLE_S`."""
+        return clock.monotonic() < self.ended_s + USABLE_S
+
+
+@dataclass(eq=False, slots=True)
+class Line:
+    """The checkpoints for the reads of one rule on one server. Threads and loops can share it."""
+
+    _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
+    _in_flight: dict[bool, Future[None]] = field(default_factory=dict)
+    """One for each kind of driver: a read that blocks its loop cannot wait for a task."""
+    _overdue: tuple[str, float] = ("", 0.0)
+
+    async def take(
+        self, upstream: Upstream, rule: Rule, since_s: float, *, proceeds: bool, is_async: bool
+    ) -> Checkpoint:
+        """Returns a checkpoint that began after a moment, or a failure.
+
+        Args:
+            upstream: Commits a new one.
+            rule: The rule of the read.
+            since_s: The moment.
+            proceeds: Whether the read goes ahead after a failure. It then has less patience.
+            is_async: Whether the driver is one for asyncio.
+        """
+        timeout_s = ANSWER_S + rule.primary_after if proceeds else max(ANSWER_S, rule.timeout)
+        while True:
+            latest, now_s = self._latest, clock.monotonic()
+            if latest.failure is None:
+                if latest.serves(since_s) and latest.is_recent():
+                    return latest
+            elif latest.serves(since_s) or (proceeds and self._backs_off(latest, now_s)):
+                return Checkpoint(now_s, now_s, failure=latest.failure)
+            own: Future[None] = Future()
+            own.set_running_or_notify_cancel()  # so that no waiting task can cancel it
+            if (other := self._in_flight.setdefault(is_async, own)) is own:
+                try:
+                    self._latest = latest = await _commit(upstream, rule, timeout_s)
+                    return latest
+                finally:
+                    del self._in_flight[is_async]
+                    own.set_result(None)
+            try:
+                if is_async:
+                    await asyncio.wait_for(asyncio.wrap_future(other), _STEPS_MAX * timeout_s)
+                else:
+                    other.result(_STEPS_MAX * timeout_s)
+            except TimeoutError:
+                failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
+                return Checkpoint(now_s, clock.monotonic(), failure=failure)
+
+    @property
+    def overdue(self) -> str:
+        """A checkpoint for which a read has recently waited in vain. Empty: none."""
+        branch_id, until_s = self._overdue
+        return branch_id if clock.monotonic() < until_s else ""
+
+    @overdue.setter
+    def overdue(self, branch_id: str) -> None:
+        self._overdue = branch_id, clock.monotonic() + STUCK_S
+
+    def _backs_off(self, failed: Checkpoint, now_s: float) -> bool:
+        """Returns False for the one read that tries a silent primary again."""
+        if self._in_flight and failed.failure and failed.failure.is_silent:
+            return True
+        return now_s < failed.ended_s + BACK_OFF * (failed.ended_s - failed.began_s)
+
+
+class Checkpoints:
+    """The `Line` of each server and rule."""
+
+    def __init__(self) -> None:
+        self._lines: dict[Hashable, Line] = {}
+
+    def line(self, upstream: Upstream, rule: Rule) -> Line:
+        """Returns that of a read. A child process inherits no checkpoint in flight."""
+        key = os.getpid(), upstream.key, id(rule)
+        if key not in self._lines and len(self._lines) >= LINES_MAX:
+            self._lines = {}
+        return self._lines.get(key) or self._lines.setdefault(key, Line())
+
+
+async def _commit(upstream: Upstream, rule: Rule, timeout_s: float) -> Checkpoint:
+    began_s = clock.monotonic()
+    try:
+        with suppress():
+            branch_id = await upstream.commit(rule, timeout_s)
+    except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
+        # A copy has no traceback, which would keep the application's connection alive.
+        failure = NoCheckpoint(str(error), is_silent=getattr(error, "is_silent", False))
+        return Checkpoint(began_s, clock.monotonic(), failure=failure)
+    return Checkpoint(began_s, clock.monotonic(), branch_id)

@@ -1,0 +1,312 @@
+"""Fresh reads and repaired contexts, with real drivers and servers. Others write past the hooks."""
+# ruff: noqa: S608
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+import sqlalchemy
+from sql_rig import BOTH, BUMP, DRIVERS, INSERT, READ, ROWS, Proxy, Servers, is_held, long, using
+from support.generated_rules import Costs, generated
+from support.waiting import until_sync
+
+from rendezvous_raft import RendezvousContext, VisibilityUnknown, use_context
+from rendezvous_raft.context import use_session
+from rendezvous_raft.context.lineage import CUT_OFF, Lineage
+from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
+from rendezvous_raft.instrument.arrivals import Arrivals, new_request
+from rendezvous_raft.instrument.outside import OutsideInstrumentor
+from rendezvous_raft.instrument.sql import instrumentors, primary
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.tracking import checkpoints
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+WITH_TWINS = [one for one in DRIVERS if not one.endswith(("pg8000", "asyncmy"))]
+
+
+@pytest.fixture(autouse=True)
+def costs(monkeypatch, caplog):
+    """Also gives a busy machine time, and hides the databases that other tests have configured."""
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 60.0)
+    monkeypatch.setattr(instrumentors.adapter("django.db.backends.utils"), "connections", ())
+    instrumentors.adapter("sqlalchemy")._engines.clear()
+    return Costs(monkeypatch, caplog)
+
+
+def request():
+    return use_session(new_request())
+
+
+def address_of(url):
+    return f"127.0.0.1:{urlsplit(url).port}"
+
+
+def reading_user(rig):
+    """Returns the replica's URL for a new user who may only read."""
+    name = f"reader{time.time_ns()}"
+    user = f"{name}@'127.0.0.1'" if rig.servers.is_mysql else name
+    grants = (f"GRANT SELECT ON {one} TO {user}" for one in ("items", "rendezvous_branches"))
+    rig.sql(f"CREATE USER {user}", *grants)
+    rig.servers.replicate()
+    return str(sqlalchemy.make_url(rig.servers.urls["us"]).set(username=name))
+
+
+@using(WITH_TWINS)
+def test_a_user_who_may_only_read_sees_the_writes_of_strangers(rig, costs):
+    url = reading_user(rig)
+    rig.instrument(standalone=True, fresh=True)
+    _unused, reader = rig.connect(), rig.connect(url=url)
+    rig.servers.unseen(INSERT)
+    with request():
+        assert is_held(reader)
+        rig.servers.replicate()
+        assert reader.execute(READ) == ROWS
+        rig.servers.unseen(BUMP)
+        assert reader.execute(READ) == ROWS  # one checkpoint serves the request
+    assert len(rig.servers.markers()) == 1
+    with request():
+        assert is_held(reader)
+    assert not costs.counted
+
+
+@using(BOTH)
+def test_a_read_of_the_primary_needs_no_checkpoint(rig):
+    rig.instrument(standalone=True, fresh=True)
+    for autocommit in (True, False):
+        with request():
+            assert rig.connect(autocommit=autocommit).execute(READ) == []
+    assert not rig.servers.markers()
+
+
+@using(BOTH)
+def test_a_block_needs_no_request_and_joins_no_transaction(rig):
+    rig.instrument()
+    writer, reader = rig.connect(autocommit=False), rig.connect("us")
+    writer.execute("INSERT INTO items VALUES (2, 2)")
+    rig.servers.unseen(INSERT)
+    with fresh():
+        assert is_held(reader)
+        writer.end("rollback")
+        rig.servers.replicate()
+        assert reader.execute(READ) == ROWS
+        rig.servers.unseen(BUMP)
+        assert fresh()(is_held)(reader)
+        assert reader.execute(READ) == ROWS
+    assert not rig.node.calls
+
+
+@using(["psycopg"])
+def test_fresh_reads_without_a_context_are_not_counted(rig, costs):
+    rig.instrument(standalone=True, fresh=True, timeout=60)
+    rig.callback(OutsideInstrumentor(()).instrument().uninstrument)
+    _unused, reader = rig.connect(), rig.connect("us")
+    with rig.servers.replicating():
+        rig.servers.unseen(INSERT)
+        with use_session(Arrivals(start_requests=True).of_message({})):
+            assert reader.execute(READ) == ROWS
+        rig.servers.unseen(BUMP)
+        with fresh():
+            assert reader.execute(READ) == [(1, 1)]
+        assert not costs.counted
+        reader.execute(READ)
+    assert costs.counted == {"no_request": 1}
+
+
+@pytest.mark.parametrize("region", ["eu", "us"])
+@using(BOTH)
+def test_a_snapshot_is_fresh_only_if_it_is_younger_than_the_block(rig, region):
+    rig.instrument(standalone=True, timeout=60, primary=address_of(rig.servers.urls["eu"]))
+    reader = rig.connect(region)
+    with rig.servers.replicating(), fresh():
+        reader.execute("BEGIN" + " ISOLATION LEVEL REPEATABLE READ" * (not rig.servers.is_mysql))
+        assert reader.execute(READ) == []
+        rig.servers.unseen(INSERT)
+        assert reader.execute(READ) == []
+        with fresh(), pytest.raises(StaleSnapshot):
+            reader.execute(READ)
+
+
+@using(BOTH)
+def test_a_process_without_a_primary_says_so(rig, costs):
+    patches = rig.instrument(standalone=True, fresh=True)
+    with request(), pytest.raises(VisibilityUnknown, match="no checkpoint"):
+        rig.connect("us").execute(READ)
+    patches.uninstrument()
+    rig.instrument(standalone=True, fresh=True, **generated())
+    for _ in range(2):
+        with request():
+            assert rig.connect("us").execute(READ) == []
+    assert (costs.counted, costs.pauses) == ({"no_checkpoint": 2}, 0)
+    assert ["set `primary`" in one for one in costs.warnings] == [True]
+    assert not rig.servers.markers("us")
+
+
+@using(["psycopg"])
+def test_a_read_only_connection_gets_its_checkpoint(rig):
+    rig.instrument(standalone=True, fresh=True, primary=address_of(rig.servers.urls["eu"]))
+    url = rig.servers.urls["us"] + "?options=-cdefault_transaction_read_only%3Don"
+    with request():
+        assert is_held(rig.connect(url=url))
+    assert len(rig.servers.markers()) == 1
+
+
+@using(["pymysql"])
+def test_a_replica_that_takes_writes_is_no_primary(rig):
+    rig.sql("SET GLOBAL read_only = 0", region="us")
+    rig.callback(rig.sql, "SET GLOBAL read_only = 1", region="us")
+    rig.instrument(standalone=True, fresh=True, primary=address_of(rig.servers.urls["eu"]))
+    with request():
+        assert is_held(rig.connect("us"))
+    assert not rig.servers.markers("us")
+
+
+@using(["psycopg"])
+def test_processes_share_a_checkpoint_until_anything_else_commits(rig):
+    def is_held_in_new_process():
+        patches = rig.instrument(standalone=True, primary=address_of(rig.servers.urls["eu"]))
+        with fresh():
+            result = is_held(rig.connect("us"))
+        patches.uninstrument()
+        with rig.servers.replicating():
+            until_sync(lambda: rig.servers.markers() == rig.servers.markers("us"), timeout_s=None)
+        return result
+
+    early = rig.connect(autocommit=False)
+    early.execute(INSERT)  # Its commit will leave the highest transaction id as it is.
+    # The first checkpoint also stores the notes, and a new minute brings new ids.
+    assert not all(is_held_in_new_process() for _ in range(5))
+    early.end("commit")
+    assert is_held_in_new_process()
+
+
+@using(BOTH)
+def test_checkpoints_delete_old_markers(rig):
+    old = f"shop-{horizon.as_digits(int((time.time() - 7_200) * 1_000))}{0:016}"
+    rig.sql(f"INSERT INTO rendezvous_branches VALUES ('{old}', NOW() - INTERVAL '2' HOUR)")
+    rig.instrument(standalone=True, primary=address_of(rig.servers.urls["eu"]))
+    with fresh():
+        assert is_held(rig.connect("us"))
+    (new,) = rig.servers.markers()
+    assert horizon.time_ms(new) > horizon.time_ms(old)
+    assert horizon.split(new)[0] == "shop-"
+
+
+@using(["postgresql+psycopg", "postgresql+asyncpg", "mysql+pymysql"])
+def test_a_silent_primary_delays_one_request_and_all_are_counted(rig, costs, monkeypatch):
+    proxy = rig.enter_context(Proxy(rig.servers.urls["eu"]))
+    rig.instrument(standalone=True, is_in_driver=True, fresh=True, **generated() | {"timeout": 60})
+    _unused, reader = rig.connect(url=proxy.url), rig.connect("us")
+    with rig.servers.replicating(), request():
+        assert reader.execute(READ) == []
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 0.1)
+    monkeypatch.setattr(checkpoints, "BACK_OFF", 10_000)
+    proxy.silent_from, connections = b"", proxy.connections
+    for _ in range(5):
+        with request():
+            assert reader.execute(READ) == []
+    proxy.silent_from = None
+    assert proxy.connections <= connections + 1
+    assert costs.counted == {"no_checkpoint": 5}
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    monkeypatch.setattr(checkpoints, "BACK_OFF", 0)
+    rig.servers.unseen(INSERT)
+    with rig.servers.replicating(), request():
+        assert reader.execute(READ) == ROWS
+    assert costs.counted == {"no_checkpoint": 5}
+
+
+@using(["psycopg", long("pymysql")])
+def test_each_replica_gets_the_checkpoint_of_its_own_primary_until_it_is_promoted(rig, tmp_path):
+    other = Servers(rig, tmp_path, rig.servers.kind)
+    other.replicate()
+    rig.instrument(standalone=True, fresh=True)
+    _unused = rig.connect(), rig.connect(url=other.urls["eu"])
+    readers = {one: rig.connect(url=one.urls["us"]) for one in (other, rig.servers)}
+    with request():
+        for servers, reader in readers.items():
+            assert not servers.markers()
+            assert is_held(reader)
+            servers.replicate()
+            assert reader.execute(READ) == []
+    promotion = ["STOP REPLICA", "RESET REPLICA ALL", "SET GLOBAL read_only = 0"]
+    other.sql(*promotion if other.is_mysql else ["SELECT pg_promote()"], INSERT, region="us")
+    other.kill("eu")
+    with request():
+        assert readers[other].execute(READ) == ROWS
+
+
+@using(["asyncpg"])
+def test_concurrent_requests_share_their_checkpoints(rig, costs):
+    rig.instrument(standalone=True, timeout=60, primary=address_of(rig.servers.urls["eu"]))
+    readers = [rig.connect("us").raw for _ in range(12)]
+
+    async def read(connection):
+        async with fresh():
+            return len(await connection.fetch(READ))
+
+    async def read_all():
+        return await asyncio.gather(*map(read, readers))
+
+    rig.servers.unseen(INSERT)
+    with rig.servers.replicating():
+        assert rig.done(read_all()) == [1] * len(readers)
+    assert len(rig.servers.markers()) <= 2
+
+
+@pytest.mark.parametrize("text", ["1;r=r;m=;u=+", "1;r=r;m=no marker", "cut"])
+@pytest.mark.parametrize("standalone", [True, False])
+@using(["psycopg"])
+def test_a_checkpoint_repairs_a_context(rig, costs, text, standalone):
+    rig.instrument(standalone=standalone)
+    writer, reader = rig.connect(), rig.connect("us")
+    rig.servers.unseen(INSERT)
+    if not standalone:  # Its node cannot name the writes of a standalone sender.
+        text += ";q=more-registrations-in-flight-than-a-context-can-carry"
+    with receiving({"rendezvous-context": text}):
+        assert writer.execute(READ) == ROWS
+        assert is_held(reader)
+        rig.servers.replicate()
+        assert reader.execute(READ) == ROWS
+    assert not costs.counted
+
+
+@using(["psycopg"])
+def test_no_checkpoint_covers_an_open_transaction_or_excuses_a_required_context(rig):
+    rig.instrument(standalone=True)
+    full = RendezvousContext("r", lineage=Lineage(unnamed=(CUT_OFF,), uncommitted=()))
+    for block in (use_context(full), receiving({}, on_missing="raise")):
+        with block, pytest.raises(VisibilityUnknown):
+            rig.connect().execute(READ)
+
+
+@pytest.mark.parametrize("how", ["fork", long("gevent")])
+@using(["psycopg"])
+def test_a_revoked_key_is_refused_at_once_with_the_rules_of_init(rig, tmp_path, how):
+    def run(*words):
+        command = [sys.executable, "-m", "rendezvous_raft", *words]
+        options = {"cwd": tmp_path, "env": environ, "capture_output": True, "text": True}
+        result = subprocess.run(command, check=False, **options)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    environ = {name: os.environ[name] for name in os.environ if not name.startswith("RENDEZVOUS")}
+    urls = rig.servers.urls["eu"], reading_user(rig)
+    run("init", "--standalone", "--fresh", urls[0])
+    with (tmp_path / "rendezvous-rules.toml").open("a") as rules:
+        rules.write('fresh_paths = ["/api/*"]\n')
+    rig.sql("INSERT INTO items SELECT generate_series(0, 19), 0")
+    rig.servers.replicate()
+    with rig.servers.paused():
+        site = str(Path(__file__).with_name("sql_keys.py"))
+        seen = json.loads(run("run", sys.executable, site, how, *urls))
+    assert seen == {"/api/key": ["403"] * 20, "/other": ["200"], "counted": {}}

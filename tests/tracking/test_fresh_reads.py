@@ -1,0 +1,172 @@
+"""The rules for fresh reads, and how long reads wait. The server and the clock are stand-ins."""
+
+from __future__ import annotations
+
+import math
+from statistics import mean
+from types import SimpleNamespace
+
+import pytest
+from support.generated_rules import Costs, generated
+
+from rendezvous_raft import InvalidArgument, RendezvousContext, use_context
+from rendezvous_raft.context import use_session
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.instrument import Rule, fresh
+from rendezvous_raft.instrument.arrivals import Arrivals, new_request
+from rendezvous_raft.propagation.calls import IncomingCall
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import checkpoints, reads
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sources import NoCheckpoint, Source
+
+
+class Replica:
+    """Shows each marker after its lag, and is its own `Upstream`."""
+
+    key = "replica"
+
+    def __init__(self):
+        self.now_s, self.lag_s, self.looks, self.is_down = 1.0, 0.0, 0, False
+        self.committed_s = {}
+        self.reader = reads.Reader(None, None)
+
+    def monotonic(self):
+        self.now_s += 1e-8
+        return self.now_s
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+    def look(self, rule, branch_ids):
+        self.looks += 1
+        return [one for one in branch_ids if self.now_s >= self.committed_s[one] + self.lag_s]
+
+    async def is_primary(self, rule):
+        return False
+
+    async def commit(self, rule, timeout_s):
+        if self.is_down:
+            raise NoCheckpoint("down")
+        self.committed_s[branch_id := f"shop-{len(self.committed_s)}"] = self.now_s
+        return branch_id
+
+    def read(self, rule, move=None):
+        """Returns how long a read has waited."""
+        began_s, self.looks = self.now_s, 0
+        source = Source("replica", self.look, move=move, upstream=lambda: self)
+        run_now(self.reader.wait([rule], source, is_async=False))
+        return self.now_s - began_s
+
+    def read_own_write(self, lag_s):
+        rule, self.lag_s = Rule(service="shop", timeout=100), lag_s
+        lineage = Lineage(((run_now(self.commit(rule, 0)), ""),))
+        with use_context(RendezvousContext("r", lineage=lineage)):
+            return self.read(rule)
+
+
+@pytest.fixture
+def replica(monkeypatch):
+    replica = Replica()
+    monkeypatch.setattr(clock, "monotonic", replica.monotonic)
+    monkeypatch.setattr(reads, "time", SimpleNamespace(sleep=replica.sleep))
+    return replica
+
+
+@pytest.mark.parametrize("lag_s", [0.005, 0.1, 1, 4.5])
+def test_a_read_notices_a_write_within_10_ms_on_average(replica, lag_s):
+    lags = [lag_s + step / 1_000 for step in range(0, 30, 2)]
+    assert 0 <= mean(replica.read_own_write(one) - one for one in lags) <= 0.01
+
+
+@pytest.mark.parametrize(("lag_s", "most"), [(0.1, 25), (1, 85), (5, 350), (60, 1_100)])
+def test_the_number_of_looks_is_bounded(replica, lag_s, most):
+    replica.read_own_write(lag_s)
+    assert 1 < replica.looks <= most
+
+
+@pytest.mark.parametrize(("lag_s", "moves"), [(0.02, 0), (0.03, 1)])
+def test_a_fresh_read_gives_a_healthy_replica_a_moment(replica, lag_s, moves):
+    async def move(*_):
+        moved.append(True)
+        return True
+
+    moved, replica.lag_s = [], lag_s
+    with fresh():
+        replica.read(Rule(service="shop", **generated()), move)
+    assert len(moved) == moves
+
+
+def test_only_one_request_waits_for_a_stuck_replica(replica, monkeypatch, caplog):
+    rule, costs = Rule(service="shop", **generated()), Costs(monkeypatch, caplog)
+    replica.lag_s, read = math.inf, fresh()(replica.read)
+    waits = [read(rule) for _ in range(3)]
+    assert waits == pytest.approx([rule.timeout, *[checkpoints.GRACE_S] * 2], abs=0.02)
+    replica.lag_s = 1
+    assert read(rule) == pytest.approx(1, abs=0.02)
+    assert costs.counted == {"timeout": 3}
+
+
+def test_each_block_of_a_request_has_its_own_checkpoint_and_time_limit(replica):
+    replica.lag_s, rule = 0.4, Rule(service="shop", timeout=0.5)
+    with use_session(new_request()):
+        assert min(fresh()(replica.read)(rule) for _ in range(3)) >= 0.4
+        replica.read(rule)
+    assert (len(replica.committed_s), replica.looks) == (3, 0)
+
+
+@pytest.mark.parametrize(("lag_s", "is_down", "counted"), [(1, 0, 0), (3, 0, 1), (0, 1, 1)])
+def test_a_full_cookie_is_repaired_and_fails_no_read(
+    replica, monkeypatch, caplog, lag_s, is_down, counted
+):
+    replica.lag_s, replica.is_down, costs = lag_s, is_down, Costs(monkeypatch, caplog)
+    with use_session(new_request()) as session:
+        session.follow_unknown()
+        assert replica.read(Rule(service="shop")) == pytest.approx(min(lag_s, 2), abs=0.02)
+    assert costs.counted["cookie"] == costs.counted.total() == counted
+
+
+@pytest.mark.parametrize(
+    ("fields", "chosen"),
+    [
+        ({}, ["/api/keys", "//api//keys", "/home", "billing.charge", "mail"]),
+        ({"fresh_paths": ["/api/*"]}, ["/api/keys", "//api//keys"]),
+        ({"fresh_tasks": ["*"]}, ["billing.charge", "mail"]),
+        ({"fresh_paths": ["/home"], "fresh_tasks": ["billing.*"]}, ["/home", "billing.charge"]),
+    ],
+)
+def test_a_rule_chooses_paths_and_tasks(replica, fields, chosen):
+    rule, seen = Rule(service="shop", fresh=True, **fields), []
+    replica.reader = reads.Reader(None, None, [rule])
+    for name in ("/api/keys", "//api//keys", "/home", "billing.charge", "mail"):
+        with use_session(new_request()) as session:
+            session.paths, session.task = ((name,), "") if "/" in name else ((), name)
+            replica.read(rule)
+        seen += [name] * replica.looks
+    assert seen == chosen
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"fresh": "yes"}, "true or false"),
+        ({"fresh_tasks": ["a"]}, "needs fresh = true"),
+        ({"fresh": True, "fresh_tasks": "a"}, "must be a list"),
+        ({"fresh": True, "fresh_paths": []}, "is empty"),
+        ({"fresh": True, "fresh_paths": ["api"]}, "must begin with"),
+        ({"fresh": True, "trust_connection": False}, "needs trust_connection"),
+        *(({"primary": one}, "host:port") for one in ("db", "db:0", "a@db:1", "x://db:1", 5)),
+    ],
+)
+def test_a_mistake_in_a_rule_is_named(fields, message):
+    with pytest.raises(InvalidArgument, match=message):
+        Rule(service="shop", **fields)
+
+
+@pytest.mark.parametrize(("address", "count"), [("127.0.0.1", 1), ("1.2.3.4", 0)])
+def test_the_edge_repairs_an_unreadable_context_only_for_its_own_callers(replica, address, count):
+    edge = Arrivals(start_requests=True, contexts_from="private")
+    options = {"on_dropped": None, "start_request": None, "admission": edge, "addresses": [address]}
+    with use_session(IncomingCall({"rendezvous-context": "cut"}, **options).session):
+        replica.read(Rule(service="shop"))
+    assert len(replica.committed_s) == count
