@@ -454,8 +454,11 @@ class _Read:
             ):
                 self.problems.append(_Problem(needs, needs.gap_of(error), error))
                 given_up.add(key)
-        if self._session.fresh_block is not None or (self._earlier and self._earlier.is_cut):
-            is_cookie = self._session.fresh_block is None
+        is_cookie, earlier = self._session.fresh_block is None, self._earlier
+        key = self._session, self._rule.service, ""
+        if not is_cookie or (earlier and earlier.is_cut and key not in earlier.awaited):
+            if earlier:
+                earlier.awaited.add(key)  # As for its named writes, a cookie counts once.
             needs = CheckpointNeeds(
                 self._session, self._rule, None, _IMPOSSIBLE, is_cookie=is_cookie
             )

@@ -99,6 +99,17 @@ def test_the_primary_alone_covers_all_replicas(url, table, servers):
     assert "Zq" not in RULES.read_text()
 
 
+@pytest.mark.parametrize("words", [("--standalone", ONE), (ONE, TWO)])
+def test_fresh_reads_need_their_flag(words):
+    command("init", *words)
+    assert "add `fresh = true`" in command("init", "--fresh", *words)
+    assert not load_rules(RULES)[-1][1][0].fresh
+    RULES.unlink()
+    command("init", "--fresh", *words)
+    [rule] = load_rules(RULES)[-1][1]
+    assert (rule.fresh, rule.primary) == (True, "127.0.0.1:1")
+
+
 RELEASED = """strict_names = true
 [[receive]]
 start_requests = true

@@ -139,7 +139,9 @@ class Markers(RuleBasedStateMachine):
     @rule(pick=picks, host=hosts)
     def consume(self, pick, host):
         headers, past = self.messages[-1 - pick % len(self.messages)]
-        self.steps.append(Step(self.world.receive(self.processes[host], headers), past + Past()))
+        self.steps.append(
+            Step(self.run(self.world.receive, self.processes[host], headers), past + Past())
+        )
 
     @rule(pick=picks, host=hosts, is_released=rarely)
     def call(self, pick, host, is_released):
@@ -153,7 +155,9 @@ class Markers(RuleBasedStateMachine):
     def respond(self):
         callee = [step for step in self.steps if step.caller][-1]
         caller, callee.caller = callee.caller, None
-        self.world.respond(callee.work, caller.work, is_released=callee.is_behind_released)
+        self.run(
+            self.world.respond, callee.work, caller.work, is_released=callee.is_behind_released
+        )
         caller.past += callee.past
         self.steps.remove(caller)
         self.steps.append(caller)
