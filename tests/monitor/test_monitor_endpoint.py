@@ -129,3 +129,18 @@ async def test_a_proxy_is_refused_while_it_balances(network):
     network.serve("a", "fresh")
     assert await network.ask("a") is ProbeMisconfigured
     assert await network.ask("a", later_s=BALANCED_S) is True
+
+
+async def test_a_stop_lets_a_review_close_its_connection(network, monkeypatch):
+    closing, close = asyncio.Event(), Connection.close
+
+    async def close_in_a_task(connection):  # as redis-py does
+        closing.set()
+        await asyncio.gather(close(connection))
+
+    await network.ask("a")
+    monkeypatch.setattr(Connection, "close", close_in_a_task)
+    await network.ask("a", later_s=REVIEW_AFTER_S)
+    await closing.wait()
+    await network.endpoint.close()
+    assert not network.open

@@ -192,7 +192,7 @@ class Endpoint(Generic[ServerT]):
                 # After a failover behind a proxy, only the old connection differs.
                 old, known.server = known.server, self.connect(address)
                 self._reviewed_at = -math.inf
-                await old.close()
+                await _close_fully(old)
                 if not is_trusted or not await self._compare(address, known, SAMPLES):
                     known.balanced_until = self._now() + BALANCED_S
             if self._inspect is not None:
@@ -221,7 +221,7 @@ class Endpoint(Generic[ServerT]):
                     _log.warning("endpoint_not_compared", endpoint=self.name, error=str(error))
                 break
             finally:
-                await other.close()
+                await _close_fully(other)
         return True
 
     async def _choose(self, errors: dict[str, ProbeError | None]) -> None:
@@ -230,7 +230,7 @@ class Endpoint(Generic[ServerT]):
             is_old = self._now() - known.named_at > self._linger_s
             if not known.is_named and (is_old or errors[address]):
                 self._reviewed_at = -math.inf
-                await self._addresses.pop(address).server.close()
+                await _close_fully(self._addresses.pop(address).server)
         # A name such as `localhost` has IPv4 and IPv6, and servers often listen on only one.
         families = {":" in one for one, known in self._addresses.items() if known.has_answered}
         counted = [one for one in self._addresses if not families or (":" in one) in families]
@@ -257,6 +257,16 @@ async def finish_all(calls: Iterable[Awaitable[_T]]) -> list[_T]:
     tasks = [asyncio.ensure_future(call) for call in calls]
     await asyncio.gather(*tasks, return_exceptions=True)
     return [task.result() for task in tasks]
+
+
+async def _close_fully(server: Server) -> None:
+    """Closes a connection even if the review is cancelled, because nobody else knows of it."""
+    closing = asyncio.create_task(server.close())
+    try:
+        await asyncio.shield(closing)
+    except asyncio.CancelledError:
+        await asyncio.gather(closing, return_exceptions=True)
+        raise
 
 
 async def _find_on_all(servers: Sequence[Server], branch_ids: list[str]) -> frozenset[BranchId]:
