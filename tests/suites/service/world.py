@@ -25,6 +25,8 @@ from rendezvous_raft.server.api.failures import status_of
 
 ELECTION_S = 1.0
 """How often leaders without a majority fall, and majorities without a leader elect one."""
+WRITES = (c.RegisterRequest, c.RegisterBranches, c.CloseBranches)
+"""The commands that the call of a writer proposes itself."""
 
 
 class World:
@@ -125,6 +127,8 @@ class World:
             calls = [self._registration_behind(name, part) for part in parts(command)]
         elif isinstance(command, c.RegisterBranches) and call is None:
             calls = [self._registration_behind(name, command)]
+        elif call is not None and call.operation.is_write and not isinstance(command, WRITES):
+            calls = [None]  # a task of the node has inherited the variables of that call
         self.chronicle.origins[command.command_id] = [
             Origin(name, one, waited_for) for one in calls
         ]
