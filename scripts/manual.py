@@ -51,6 +51,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         page = f"api/{package}.md"
         api[page] = api.get(page, f"# {package}\n\n") + f"::: {name}\n\n"
     for page, text in (references | api).items():
+        if (DOCS / page).exists():
+            raise FileExistsError(f"rename docs/{page}: the site generates a page with that name")
         files.append(File.generated(config, page, content=text))
     sections = _sections()
     sections.setdefault("Reference", []).extend([*references, {"Python API": [*api]}])
