@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
 
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import DevCluster
@@ -70,7 +71,8 @@ async def run_with_failover(
 
         running = asyncio.create_task(trial.run(name, Mode.RENDEZVOUS, load, on_write=note_write))
         try:
-            await asyncio.wait([running, half_way], return_when=asyncio.FIRST_COMPLETED)
+            either: list[asyncio.Future[Any]] = [running, half_way]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             killed_node = await _find_leader(client)
             killed_at_s, failover_s = await _kill(cluster, killed_node, client)
             new_leader = await _find_leader(client)
