@@ -43,10 +43,12 @@ build() {
     rm -rf "$target"
     if command -v "$python" >/dev/null && "$python" -m venv "$target"; then break; fi
   done
-  echo "$pins" >"$target/constraints.txt" &&
-    "$target/bin/pip" install --quiet --constraint "$target/constraints.txt" \
-      "$work/${wheel}[server,cli,monitor,redis,postgres,mysql,mongodb,aws]" &&
-    runs "$target"
+  echo "$pins" >"$target/constraints.txt" || return
+  # With --quiet, pip does not say which pins are in conflict.
+  log=$("$target/bin/pip" install --constraint "$target/constraints.txt" \
+    "$work/${wheel}[server,cli,monitor,redis,postgres,mysql,mongodb,aws]") ||
+    { tail -n 15 <<<"$log" && return 1; }
+  runs "$target"
 }
 current=$(readlink "$link" || true)
 target=$current

@@ -112,6 +112,17 @@ def test_a_service_outlives_sighup_and_says_why_it_is_not_ready(tmp_path, comman
 
 
 @pytest.mark.slow
+def test_a_scaler_outlives_sighup(tmp_path):
+    own, unused = (f"127.0.0.1:{port}" for port in free_ports(2))
+    flags = f"--endpoints {unused} --prometheus http://{unused} --http-address {own}"
+    with running(f"scale run --local shards {flags}", tmp_path) as scaler:
+        assert scaler.stdout.readline()
+        assert ask(scaler, "--until", "ready")[0] == 0
+        scaler.send_signal(signal.SIGHUP)
+        expect(scaler, "reload_requested")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "result"), [("SIG_DFL", "SIGTERM"), ("SIG_IGN", "reload")])
 def test_a_closed_terminal_stops_a_service_except_under_nohup(before, result):
     program = f"""
