@@ -115,8 +115,9 @@ def test_a_service_outlives_sighup_and_says_why_it_is_not_ready(tmp_path, comman
 def test_a_scaler_outlives_sighup(tmp_path):
     own, unused = (f"127.0.0.1:{port}" for port in free_ports(2))
     flags = f"--endpoints {unused} --prometheus http://{unused} --http-address {own}"
-    with running(f"scale run --local shards {flags}", tmp_path) as scaler:
-        assert scaler.stdout.readline()
+    (tmp_path / "c.toml").write_text("shard = 2\ngateway = 1\nmonitor = 1")
+    with running(f"scale run --ceilings c.toml --local shards {flags}", tmp_path) as scaler:
+        expect(scaler, "doing")
         assert ask(scaler, "--until", "ready")[0] == 0
         scaler.send_signal(signal.SIGHUP)
         expect(scaler, "reload_requested")
