@@ -102,7 +102,7 @@ roll_back() {
   set +e
   trap '' INT TERM
   for one in "${restarted[@]}"; do
-    journalctl --quiet --unit "$one" --lines 10 --output cat --since "@$began"
+    journalctl --quiet --unit "$one" --lines 15 --output cat
     systemctl stop "$one"
   done
   [ "$enabled" = enabled ] || systemctl disable --quiet "$unit" 2>/dev/null
@@ -127,7 +127,7 @@ roll_back() {
 
 trap '' HUP PIPE # a lost ssh connection must not end the script halfway
 (
-  began=$(date +%s) restarted=() found=$(digest) status=0
+  restarted=() found=$(digest) status=0
   enabled=$(systemctl is-enabled "$unit" 2>/dev/null || true)
   # The copies of a run that was killed still count, unless the service works.
   [ ! -e "$undo" ] || found=unknown
