@@ -117,7 +117,12 @@ class LastingSession(Session):
         if other.unnamed:
             self.note_loss()
 
-    def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:  # noqa: ARG002 - all end alike
+    def note_loss(
+        self,
+        *,
+        in_response: bool = False,  # noqa: ARG002 - all losses end alike
+        may_repair: bool = True,  # noqa: ARG002
+    ) -> None:
         """Notes a write that no marker of this session stands for."""
         self._original._incomplete_until_s = clock.monotonic() + LIFETIME_S  # noqa: SLF001
 

@@ -251,9 +251,7 @@ def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
 def _configured_databases() -> Iterator[tuple[bool, Address]]:
     for library in ("django.db.backends.utils", "sqlalchemy"):
         if library in sys.modules and library not in _unusable:
-            with suppress(
-                Exception
-            ):  # tidy: allow swallowing: it is imported, but may not be set up
+            with suppress(Exception):  # tidy: allow swallowing: it may not be set up
                 yield from adapter(library).databases()
 
 

@@ -10,6 +10,7 @@ checkpoint. Only a replica that accepts writes could, so a server that follows a
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -247,7 +248,7 @@ class SqlUpstream:
 _DOUBTFUL, _POSSIBLE, _PROVEN = range(3)
 
 
-def with_login(address: Address, options: Mapping[str, Any]) -> Address:
+def with_login(address: Address, options: Mapping[str, Any], *, is_mysql: bool) -> Address:
     """Adds the login among the arguments of a driver's `connect` to the address of a twin."""
     login = {
         "user": options.get("user") or options.get("username"),
@@ -256,7 +257,7 @@ def with_login(address: Address, options: Mapping[str, Any]) -> Address:
     }
     given = {name: value for name, value in login.items() if value and isinstance(value, str)}
     if "user" in given:
-        given.setdefault("password", "")
+        given.setdefault("password", "" if is_mysql else os.environ.get("PGPASSWORD", ""))
     return address._replace(role="&".join(filter(None, (address.role, urlencode(given)))))
 
 

@@ -79,6 +79,18 @@ def test_a_user_who_may_only_read_sees_the_writes_of_strangers(rig, costs):
     assert not costs.counted
 
 
+@using(["mysql+pymysql"])
+def test_an_engine_that_has_never_connected_supplies_its_password(rig):
+    user, password = "writer@'127.0.0.1'", "a&b=c %41+"
+    rig.sql(f"CREATE USER {user} IDENTIFIED BY '{password}'", f"GRANT ALL ON app.* TO {user}")
+    reader = rig.connect(url=reading_user(rig))
+    rig.instrument(standalone=True, fresh=True)
+    url = sqlalchemy.make_url(rig.servers.urls["eu"]).set(rig.driver, "writer", password)
+    _unused = sqlalchemy.create_engine(url)
+    with request():
+        assert is_held(reader)
+
+
 @using(BOTH)
 def test_a_read_of_the_primary_needs_no_checkpoint(rig):
     rig.instrument(standalone=True, fresh=True)

@@ -279,12 +279,12 @@ class Markers(RuleBasedStateMachine):
 
         async def overlap():
             first = asyncio.create_task(visit())
-            await asyncio.sleep(after_s)
+            await advance(after_s)
             shard.fail_over() if how == "fail over" else shard.replicate()
             world.write_as_stranger(shard)
             if how == "catch up":
                 world.replicate_soon(shard)
-            return await asyncio.gather(first, visit(), asyncio.sleep(0.01))
+            return await asyncio.gather(first, visit(), advance(0.01))
 
         for result, lacking in self.run(overlap)[:2]:
             JUDGED["fresh"] += result == "read"

@@ -153,7 +153,7 @@ class Upstream:
             raise NoCheckpoint("the primary is down", is_silent=True)
         branch_id = f"{rule.service}-{writes.ServerClock(self.world.clock.wall_ms()).ulid()}"
         self.key.shard.commit(added=[branch_id])
-        await asyncio.sleep(CHECKPOINT_S)
+        await self.world.sleep_async(CHECKPOINT_S)
         return branch_id
 
 

@@ -37,7 +37,7 @@ def databases() -> Iterator[tuple[bool, Address]]:
             if (vendor := connections[alias].vendor) in {"mysql", "postgresql"}:
                 options, is_mysql = _options(connections.settings[alias]), vendor == "mysql"
                 for address in primary.addresses_in(options, is_mysql=is_mysql):
-                    yield is_mysql, with_login(address, options)
+                    yield is_mysql, with_login(address, options, is_mysql=is_mysql)
 
 
 def _execute(

@@ -48,7 +48,7 @@ def databases() -> Iterator[tuple[bool, Address]]:
     for is_mysql in (False, True):
         for options in _options(is_mysql=is_mysql):
             for address in primary.addresses_in(options, is_mysql=is_mysql):
-                yield is_mysql, with_login(address, options)
+                yield is_mysql, with_login(address, options, is_mysql=is_mysql)
 
 
 def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) -> Any:
