@@ -54,6 +54,12 @@ def new_request() -> Session:
     return Session.private(new_request_id())
 
 
+def note_server() -> None:
+    """Notes that this process takes calls, although no hook may see them."""
+    global _has_received  # noqa: PLW0603 - a fact about the whole process
+    _has_received = True
+
+
 def has_received() -> bool:
     """Returns whether a call, a task or a message has arrived in this process."""
     return _has_received
@@ -94,8 +100,8 @@ class Arrivals:
 
     def hold_of(self, paths: Iterable[str], session: Session) -> Hold | None:
         """See `Admission.hold_of`. Some frameworks serve a path also with repeated slashes."""
-        global _has_received  # noqa: PLW0603 - a fact about the whole process
-        _has_received = True
+        if not _has_received:
+            note_server()
         for held in self.holds:
             if any(held.matches(re.sub("/+", "/", f"/{path}")) for path in paths):
                 session.register_deferred()  # The hold will ask for each write.
@@ -112,8 +118,7 @@ class Arrivals:
 
     def of_message(self, message: object) -> Session | None:
         """Returns the request of a message. If that is the current one, it learns the context."""
-        global _has_received  # noqa: PLW0603 - a fact about the whole process
-        _has_received = True
+        note_server()
         faults: list[str] = []
         context = find_context(message, on_dropped=faults.append)
         if context is None:

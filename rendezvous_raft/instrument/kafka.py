@@ -21,12 +21,13 @@ from rendezvous_raft.context import (
     prepare_switch,
     use_session,
 )
-from rendezvous_raft.instrument.arrivals import Arrivals, new_request
+from rendezvous_raft.instrument.arrivals import Arrivals, new_request_id
 from rendezvous_raft.instrument.imports import after_import
 from rendezvous_raft.instrument.patcher import Always, Hook, Library
 from rendezvous_raft.instrument.signatures import FunctionProxy
 from rendezvous_raft.instrument.versions import OLDEST, check_version, warn_once
 from rendezvous_raft.propagation.calls import context_to_send, context_to_send_async
+from rendezvous_raft.tracking.unprotected import Orphan
 
 EXTENSION = "confluent_kafka.cimpl"
 FETCHES = {"AIOKafkaConsumer.getone", "AIOKafkaConsumer.getmany", "AIOKafkaConsumer.__anext__"}
@@ -119,7 +120,8 @@ def _request_of_all(batches: Sequence[_Batch]) -> Session | None:
     found = [one for batch in batches for one in batch.sessions.values() if one]
     if not found:
         return None
-    session = new_request()
+    kind = Orphan if any(one.unprotected for one in found) else Session
+    session = kind.private(new_request_id())
     session.follow(found)
     for batch in batches:
         batch.whole = session

@@ -50,6 +50,8 @@ class OutsideInstrumentor(LibraryPatcher):
         """See `LibraryPatcher.libraries`."""
         pool = "multiprocessing.pool:Pool"
         hooks: dict[str, Hook] = {
+            "socketserver:TCPServer.server_activate": _listen,
+            "asyncio.base_events:Server._start_serving": _listen,
             "threading:Thread.start": _start_thread,
             "subprocess:Popen._execute_child": _execute_child,
             "multiprocessing.process:BaseProcess.start": _start_process,
@@ -74,6 +76,11 @@ class OutsideInstrumentor(LibraryPatcher):
         """See `Patcher.uninstrument`."""
         context.set_outside(None)
         super().uninstrument()
+
+
+def _listen(original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    arrivals.note_server()
+    return original(*arguments, **options)
 
 
 def _serves_others() -> bool:

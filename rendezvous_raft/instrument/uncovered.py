@@ -32,9 +32,10 @@ FRAMEWORKS = (
 """The modules with which these frameworks serve requests."""
 SERVERS = (
     *("cheroot.wsgi", "daphne.cli", "granian", "gunicorn.arbiter", "hypercorn", "mod_wsgi"),
-    *("uvicorn", "uwsgi", "waitress"),
+    *("aiohttp.web", "robyn", "sanic.app", "tornado.web", "twisted.web.server"),
+    *("uvicorn.lifespan", "uwsgi", "waitress"),
 )
-"""The modules of servers that can run any framework."""
+"""The modules of web servers. `outside.py` notices those of the standard library."""
 
 _DRIVER = "[[%s]] does not cover %s, so its writes are not tracked and its reads do not wait. %s"
 _WITH_SQL = "With SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
@@ -59,5 +60,5 @@ def warn_after_import(tables: Collection[str]) -> None:
 
 
 def has_server() -> bool:
-    """Returns whether this process has loaded a web server or one of these frameworks."""
-    return not sys.modules.keys().isdisjoint((*SERVERS, *FRAMEWORKS))
+    """Returns whether this process has loaded a web server."""
+    return not sys.modules.keys().isdisjoint(SERVERS)

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakSet
 
+from rendezvous_raft.context import entered_session
 from rendezvous_raft.system import clock
 
 PATIENCE_S = 60.0
@@ -50,11 +51,13 @@ class Unmatched:
         """Takes the names that a call uses."""
         if not self._idle or not names:
             return
-        self._calls += 1
-        self._due_s = self._due_s or clock.monotonic() + PATIENCE_S
         for service, pattern in self._idle.copy():
             if any(fnmatchcase(name, pattern) for name in names):
                 self._idle.pop((service, pattern), None)
+        if entered_session() is None:  # A script or a test runner may need none of the data.
+            return
+        self._calls += 1
+        self._due_s = self._due_s or clock.monotonic() + PATIENCE_S
         if clock.monotonic() >= self._due_s:
             self.report()
 

@@ -265,6 +265,8 @@ class Call:
             return
         facts = await aside.facts()
         is_replica = facts.is_read_only or facts.is_subscriber
+        if aside.catalog.known_facts is None:  # as in a pipeline, where nobody can ask
+            is_replica = self.tracked.address.role.endswith(" on")  # `in_hot_standby`
         if is_replica and not all(rule.is_whole for rule in rules):
             rules = list((await aside.catalog.reach(statement, rules, aside.ask)).read)
         unprotected.note_read(rules, is_replica=is_replica)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import queue
+import socketserver
 import subprocess
 import sys
 import threading
@@ -143,6 +144,14 @@ def test_a_thread_keeps_the_writes_of_its_request_but_not_the_request(rig, scrip
     assert "run" not in vars(thread)
 
 
+def test_a_server_of_any_framework_is_counted_despite_its_own_writes(script):
+    script()
+    current_session().inherit({"shop-1": "here"})
+    assert not current_session().unprotected
+    with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler):
+        assert current_session().unprotected == "no_request"
+
+
 def test_a_pool_of_threads_serves_whoever_submits(script):
     script()
     with use_context(RendezvousContext("first")), ThreadPool(1) as pool:
@@ -195,6 +204,16 @@ def test_the_alias_of_a_pooler_gets_the_rule_of_its_database(rig, monkeypatch):
             rig.connect().execute(BUMP)
             assert is_held(rig.connect("us")) == is_covered
         patches.uninstrument()
+
+
+@using(["psycopg"])
+def test_a_test_runner_on_another_database_hears_nothing(rig, costs, script):
+    patches = rig.instrument(standalone=True, servers=["*/another"], **generated())
+    script()
+    rig.connect().execute(INSERT)
+    assert rig.connect("us").execute(READ) == []
+    patches.uninstrument()
+    assert (rig.servers.markers(), costs.counted, costs.warnings) == (set(), {}, [])
 
 
 COMMAND = """\
