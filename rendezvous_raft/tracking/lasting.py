@@ -25,6 +25,8 @@ from rendezvous_raft.tracking.sources import LOOK_MAX
 
 LIFETIME_S = 600.0
 """How long a marker stays at least, as in the cookie of `init`. A failover may lose its write."""
+SCRIPT_S = 60.0
+"""Code that still runs so long after its first write may be a worker that polls for jobs."""
 SWEEP_S = 10.0
 """How often a session looks for expired markers."""
 
@@ -45,6 +47,7 @@ class LastingSession(Session):
         "_original",
         "_serves_others",
         "_sweep_s",
+        "_trusted_until_s",
     )
     is_lasting = True
 
@@ -61,13 +64,15 @@ class LastingSession(Session):
         self._incomplete_until_s = self._sweep_s = -math.inf
         self._original = self
         """Differs in the copy that `fresh_from_now` returns."""
+        self._trusted_until_s = math.inf
         self.inherit(markers)
         _all.add(self)
 
     @property
     def unprotected(self) -> str:  # type: ignore[override]
         """See `Session.unprotected`. Only the reads that follow a script's own writes are safe."""
-        is_safe = self._progress.markers and clock.monotonic() >= self._incomplete_until_s
+        is_trusted = self._incomplete_until_s <= clock.monotonic() < self._trusted_until_s
+        is_safe = is_trusted and self._progress.markers
         return "" if is_safe and not self._serves_others() else Reason.NO_REQUEST
 
     @property
@@ -102,11 +107,17 @@ class LastingSession(Session):
         self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
     ) -> None:
         """See `Session.name_marker`. If one look cannot take them all, the oldest gives way."""
+        if self._trusted_until_s == math.inf:  # The first write is trusted as a checkpoint is.
+            self.note_checkpoint()
         with self._progress.lock:
             super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
             if len(self._progress.markers) > LOOK_MAX:
                 self.drop_markers(list(islice(self._progress.markers, 1)))
                 self.note_loss()
+
+    def note_checkpoint(self) -> None:
+        """Notes that the code takes care of the writes of others."""
+        self._trusted_until_s = self._original._trusted_until_s = clock.monotonic() + SCRIPT_S  # noqa: SLF001
 
     def learn(self, answer: RendezvousContext) -> None:
         """Adds the markers in a response or a result, whichever request it belongs to."""

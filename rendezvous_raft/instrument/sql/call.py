@@ -257,6 +257,8 @@ class Call:
     async def _count_read(self, statement: Statement) -> None:
         """Reports a read that no request protects. See `tracking/unprotected.py`."""
         aside = self._aside
+        if not self._link.returns_rows:
+            return
         if not (rules := self._owner.select(self.tracked.address.server)):
             return
         if self._text and self._session is None:  # it was only skimmed

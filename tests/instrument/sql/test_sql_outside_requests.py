@@ -119,6 +119,18 @@ def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script):
     assert costs.counted == {"no_request": 1}
 
 
+@using(["psycopg"])
+def test_a_poller_is_counted_although_it_keeps_writing(rig, script, monkeypatch):
+    protect(rig, script)
+    (primary := rig.connect()).execute(INSERT)
+    assert not current_session().unprotected
+    monkeypatch.setattr(clock, "monotonic", lambda now=clock.monotonic: now() + lasting.SCRIPT_S)
+    primary.execute(BUMP)
+    assert current_session().unprotected
+    checkpoint(primary.raw)
+    assert not current_session().unprotected
+
+
 @pytest.mark.parametrize("block", [serving, use_session])
 @using(MOVING)
 def test_a_thread_keeps_the_writes_of_its_request_but_not_the_request(rig, script, block):
