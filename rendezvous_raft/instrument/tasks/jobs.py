@@ -79,8 +79,8 @@ def fields_to_send(previous: Fields | None = None, *, blocks_loop: bool = True) 
     """
     session, kept = current_session(), own_fields(previous or {})
     other = _context_in(kept)
-    if session is None:
-        return kept
+    if session is None or (session.is_lasting and other is None and kept.get(CONTEXT)):
+        return kept  # A worker that queues a task again must not hide its damaged context.
     if other is not None and other.request_id == session.request_id:
         other = None
     if other is not None and not (session.markers or session.unnamed):

@@ -164,6 +164,14 @@ def test_a_server_of_any_framework_is_counted_despite_its_own_writes(script):
         assert current_session().unprotected == "no_request"
 
 
+def test_a_task_that_a_worker_queues_again_keeps_its_context(script):
+    script()
+    current_session().inherit({"shop-1": "here"})
+    assert jobs.fields_to_send({jobs.CONTEXT: "damaged"}) == {jobs.CONTEXT: "damaged"}
+    sent = RendezvousContext.decode(jobs.fields_to_send({jobs.CONTEXT: "1;r=own"})[jobs.CONTEXT])
+    assert (sent.request_id, sent.lineage.markers) == ("own", (("shop-1", "here"),))
+
+
 def test_a_pool_of_threads_serves_whoever_submits(script):
     script()
     with use_context(RendezvousContext("first")), ThreadPool(1) as pool:
