@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 
 PAGE = Page("deploy/docker/README.md")
 SERVICES = yaml.safe_load((ROOT / "deploy/docker/compose.yaml").read_text("utf-8"))["services"]
+IMAGE = SERVICES["eu"]["image"]
 BASE_IMAGE = re.search(r"^ARG PYTHON=(.*)", (ROOT / "Dockerfile").read_text("utf-8"), re.MULTILINE)[
     1
 ]
@@ -45,7 +46,6 @@ ENGINE_FILES = {
         [engine]
         pull_policy = "never"
         compat_api_enforce_docker_hub = false
-        env = ["BUILDAH_ISOLATION=chroot", "BUILDAH_FORMAT=docker"]
         [network]
         network_backend = "netavark"
     """,
@@ -57,7 +57,7 @@ ENGINE_FILES = {
     """,
 }
 DOCKER = """#!/bin/sh
-export DOCKER_HOST=unix:///run/podman/podman.sock DOCKER_BUILDKIT=0
+export DOCKER_HOST=unix:///run/podman/podman.sock
 export BUILDAH_ISOLATION=chroot BUILDAH_FORMAT=docker
 [ "$1" = compose ] || exec podman "$@"
 shift
@@ -85,6 +85,12 @@ def _engine(_site):
         recipe = f"FROM localhost/debian\nCOPY sources.list /etc/apt/\n{steps}\n"
         operator.write("/site/images/Dockerfile", recipe)
         operator.run(f"docker build --pull-never --layers=false --tag {image} /site/images")
+    # Inside systemd-nspawn, Podman builds only with chroot, which its Docker API does not offer.
+    # So the image is built here, and Compose gets --no-build.
+    operator.run(f"""
+        cd /site/source/deploy/docker
+        docker build --pull-never --layers=false --tag {IMAGE} {SERVICES["eu"]["build"]["context"]}
+    """)
 
 
 @pytest.fixture
@@ -104,7 +110,7 @@ def test_compose_shows_a_wait_and_keeps_its_data(site, docker):
         site.operator.wait_for(f"cd /site/source/deploy/docker && {command}", timeout_s=300)
 
     up, health = PAGE.commands("")
-    docker(up)
+    docker(up.replace("--build", "--no-build"))
     wait_for(health)
     register, blocked, write, wait, read = PAGE.commands("See a wait")
     docker(register)
@@ -137,13 +143,12 @@ def test_compose_shows_a_wait_and_keeps_its_data(site, docker):
 
 
 def test_the_image_checks_the_health_of_a_node_with_tls(site, docker):
-    docker("docker build --pull-never --tag rendezvous-raft ../..")
     site.operator.run(f"""
         rendezvous cluster create shop --member eu-1={OPERATOR}@eu
         chown -R 10001 shop/eu-1
         docker run --detach --name node --network host --read-only \\
           --volume "$PWD/shop/eu-1/settings.toml:/etc/rendezvous/rendezvous.toml:ro" \\
-          --volume "$PWD/shop/eu-1:/etc/rendezvous/tls:ro" rendezvous-raft
+          --volume "$PWD/shop/eu-1:/etc/rendezvous/tls:ro" {IMAGE}
         shop/operator/env rendezvous check health --wait 5m
     """)
     site.operator.wait_for("podman healthcheck run node")
