@@ -159,7 +159,7 @@ class Site:
         host = self.hosts[name] = Host(name, address, f"{own}/root", entrance)
         layers = f"lowerdir=/site/common:/system,upperdir={own}/changes,workdir={own}/work"
         self.operator.run(f"""
-            mount -t overlay overlay {host.root} -o {layers}
+            mount -t overlay overlay {host.root} -o volatile,{layers}
             systemd-run --quiet --collect --unit host-{name} -p Delegate=yes -p Type=notify \\
               -p TimeoutStartSec=300 -p RestartForceExitStatus=133 -p RestartSec=2 \\
               -p KillSignal=SIGKILL -p 'ExecStopPost=-ip link delete vb-{name}' \\
@@ -298,7 +298,8 @@ class Site:
         for directory in (root, root.with_name("work")):
             directory.mkdir(parents=True, exist_ok=True)
         layers = f"lowerdir={lower},upperdir={upper},workdir={root.with_name('work')}"
-        here("mount", "-t", "overlay", "overlay", "-o", layers, root)
+        # Without `volatile`, each unmount would sync the whole disk of this machine.
+        here("mount", "-t", "overlay", "overlay", "-o", f"volatile,{layers}", root)
 
 
 def _write_files(directory, files):

@@ -153,4 +153,4 @@ def test_the_image_checks_the_health_of_a_node_with_tls(site, docker):
     """)
     site.operator.wait_for("podman healthcheck run node")
     docker("kill -STOP $(pgrep --parent $(podman inspect --format '{{.State.Pid}}' node))")
-    docker("podman healthcheck run node", status=1)
+    assert re.search("unhealthy|exceeded timeout", docker("! podman healthcheck run node"))

@@ -23,8 +23,6 @@ DASHBOARDS = {
     file.stem: json.loads(file.read_text(encoding="utf-8"))
     for file in sorted((ROOT / "deploy/grafana/dashboards").glob("*.json"))
 }
-MAY_BE_EMPTY = {}
-"""Panels that need something which this cluster lacks."""
 
 
 @pytest.fixture
@@ -89,7 +87,8 @@ def test_every_query_is_answered(shop, prometheus, record_property):
     empty = [panel for panel, _, series in answers if not series]
     record_property("queries", f"{len(answers)} answered, {len(empty)} of them without data")
     assert len(answers) == json.dumps(DASHBOARDS).count('"expr"')
-    record_property("EMPTY", [(p, t["expr"]) for p, t, s in answers if not s])
+    # Some panels need a scaler, gateways or a fault. deploy/test_dashboards.py checks each panel.
+    assert len(empty) < len(answers) / 2, empty
     for panel, target, series in answers:
         labels = re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))
         legends = {tuple(one.get(label) for label in labels) for one in series}

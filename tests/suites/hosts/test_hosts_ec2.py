@@ -15,7 +15,7 @@ from printed_commands import Page
 from private_network import OPERATOR
 from support.waiting import until_sync
 
-from deploy.aws.__main__ import main
+from deploy.aws.__main__ import PATIENCE_S, main
 from deploy.aws.simulation import SimulatedAws, SimulatedMachine
 
 pytestmark = pytest.mark.slow
@@ -67,6 +67,8 @@ class Instance(SimulatedMachine):
 @pytest.fixture
 def aws(site, monkeypatch):
     monkeypatch.setattr(Instance, "site", site)
+    # On AWS, each of the five machines has its own cores for its installation.
+    monkeypatch.setattr("deploy.aws.__main__.PATIENCE_S", 5 * PATIENCE_S)
     with SimulatedAws(address=OPERATOR, machine=Instance) as simulated:
         for name, value in simulated.environment.items():
             monkeypatch.setenv(name, value)
