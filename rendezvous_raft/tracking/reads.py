@@ -440,7 +440,10 @@ class _Read:
         is_lasting = self._rule.trust_connection and not (
             looks.witness.is_pooled or source.snapshot
         )
-        if is_lasting and not (self.problems or has_asked or self._has_paused):
+        has_asked |= self._has_paused and (
+            added is None or any(one.has_node for one in self._needs)
+        )
+        if is_lasting and not (self.problems or has_asked):
             looks.witness.settle(self._session, self._rule.service, (), changes)
         return False
 
@@ -503,7 +506,8 @@ class _Read:
         rule, since_s, line, checkpoint = self._rule, demand.since_s, None, _IMPOSSIBLE
         is_cookie = not demand.is_fresh and all(map(self._is_cookie, demand.repairs))
         if source.upstream is not None and rule.trust_connection:
-            upstream, taken_s = source.upstream(), source.snapshot and source.snapshot.taken_s
+            upstream = source.upstream()
+            taken_s = source.snapshot.taken_s if source.snapshot else None
             with suppress():
                 is_primary = (taken_s is None or taken_s > since_s) and await upstream.is_primary(
                     rule

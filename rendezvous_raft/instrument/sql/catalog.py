@@ -109,6 +109,8 @@ class Catalog:
         """What contexts say of writes, by the schema of the markers."""
         self.lasting_notes: dict[str, str] = {}
         """A row that each table of markers has for good, by its schema."""
+        self.checkpoints: dict[tuple[str, str], tuple[str, int]] = {}
+        """By schema and service, the last checkpoint, and how many in a row have been new."""
         self.tidy: set[str] = set()
         """The schemas whose table of markers needs no work until these answers expire."""
         self._names: dict[str, tuple[Sequence[str], str]] = {}

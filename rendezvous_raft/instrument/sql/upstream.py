@@ -55,6 +55,11 @@ _SHARED_CHECKPOINT = """WITH ids AS (
 ), added AS (
   INSERT INTO {table} (branch_id) SELECT this FROM chosen WHERE found IS NULL ON CONFLICT DO NOTHING
 ) SELECT coalesce(found, this) FROM chosen"""
+_POSITION = (
+    "SELECT txid_current_snapshot()::text,"
+    " encode(timestamptz_send(pg_postmaster_start_time()), 'hex')"
+)
+"""Much cheaper to plan. It only tells whether the last checkpoint still serves."""
 
 ResultT = TypeVar("ResultT")
 
@@ -240,7 +245,7 @@ class SqlUpstream:
         with twin.within(self._timeout_s):
             if twin.is_new:
                 await _set_up(twin.link)
-            catalog = self._owner.catalog(dialect, twin.link.address())
+            catalog = self._owner.catalog(dialect, self._owner.tracked(twin.link).address)
             state = State(is_mysql=dialect.is_mysql, was_used=False)
             return await step(twin.link, Aside(twin.link, state, catalog))
 
@@ -289,10 +294,7 @@ async def _write(rule: Rule, link: Link, aside: Aside) -> str:
         raise NoCheckpoint("it is a replica")
     await notes.origin_of_write(aside, rule)  # keeps the clock clear of the horizon
     if not dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
-        time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
-        head = literals([prefix + horizon.as_digits(time_ms)])
-        rows = await link.run(_SHARED_CHECKPOINT.format(head=head, table=dialect.table(schema)))
-        branch_id = rows[0][0]
+        branch_id = await _write_shared(rule, link, aside)
     else:
         branch_id = prefix + facts.clock.ulid()
         async with _writing(link):
@@ -300,6 +302,25 @@ async def _write(rule: Rule, link: Link, aside: Aside) -> str:
     if schema not in aside.catalog.tidy:
         async with _writing(link):
             await notes.tidy(aside, rule)
+    return branch_id
+
+
+async def _write_shared(rule: Rule, link: Link, aside: Aside) -> str:
+    """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""
+    facts, known = await aside.facts(), aside.catalog.checkpoints
+    time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
+    head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
+    last, new_count = known.get((schema, rule.service), ("", 0))
+    if last and new_count <= 1:  # A busy database is not worth the second round trip.
+        ((snapshot, started),) = await link.run(_POSITION)
+        _, first_unfinished, running = snapshot.split(":")
+        ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
+        if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":
+            known[schema, rule.service] = last, 0
+            return last
+    query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
+    ((branch_id,),) = await link.run(query)
+    known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
     return branch_id
 
 

@@ -201,6 +201,30 @@ def test_processes_share_a_checkpoint_until_anything_else_commits(rig):
     assert is_held_in_new_process()
 
 
+@using(["psycopg", "asyncpg"])
+def test_a_process_asks_a_quiet_primary_only_for_its_position(rig):
+    sent = []
+    proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent))
+    rig.instrument(
+        standalone=True,
+        timeout=60,
+        servers=[address_of(rig.servers.urls["us"])],
+        primary=address_of(proxy.url),
+    )
+    early, read = rig.connect(autocommit=False), fresh()(rig.connect("us").execute)
+    early.execute(INSERT)
+
+    def inserts():
+        sent.clear()
+        read(READ)
+        return any(b"WITH ids" in one for one in sent)
+
+    with rig.servers.replicating():
+        assert not all(inserts() for _ in range(8))
+        early.end("commit")
+        assert inserts()
+
+
 @using(BOTH)
 def test_checkpoints_delete_old_markers(rig):
     old = f"shop-{horizon.as_digits(int((time.time() - 7_200) * 1_000))}{0:016}"
