@@ -131,7 +131,7 @@ BUGS = {
     ),
     "read-trusts-process": Bug(
         summary="a process does not look for its own writes, on whichever server it reads",
-        file="tracking/reads.py",
+        file="tracking/looks.py",
         right="rest = [one for one in wanted if one not in self.found]",
         wrong="rest = [one for one in wanted if not (one in self.found or ledger.server_of(one))]",
         shows_as=("stale read",),

@@ -14,11 +14,9 @@ The time for waiting and moving is one budget for the whole request.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress as ignore
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,19 +27,18 @@ from rendezvous_raft.context import UNCONFIRMED, Session, current_session
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
-from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.system import clock
 from rendezvous_raft.system.callers import place_in_application
 from rendezvous_raft.tracking import observations, problems
-from rendezvous_raft.tracking.blocks import suppress, suppressed
+from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.budgets import Budget, Memory, memory_of
 from rendezvous_raft.tracking.checkpoints import GRACE_S, Checkpoint, Checkpoints
 from rendezvous_raft.tracking.decision import Action, Evidence, Gap, Policy, Timing, decide
 from rendezvous_raft.tracking.flavors import resolved, run_now
+from rendezvous_raft.tracking.looks import Looks
 from rendezvous_raft.tracking.needs import Asked, CheckpointNeeds, Cluster, Needs
 from rendezvous_raft.tracking.observations import Finding
 from rendezvous_raft.tracking.sources import (
-    LOOK_MAX,
     Absence,
     MissingTable,
     NoCheckpoint,
@@ -72,7 +69,6 @@ FREE_S = 0.1
 
 _NO_TIME = Timing(limit_s=0.0, left_s=0.0, has_paused=True)
 _IMPOSSIBLE = Checkpoint(0.0, 0.0, failure=NoCheckpoint("this read cannot look for markers"))
-_log = logging.getLogger(__name__)
 _moves: Counter[str] = Counter()
 _overdue = problems.Recent()
 """A hash of each server and markers of a cookie for which a page has waited in vain."""
@@ -188,7 +184,7 @@ class Reader:
         self, session: Session, rule: Rule, source: Source, markers: Mapping[str, str]
     ) -> None:
         """Looks once, so that the witness of the source knows these markers for later reads."""
-        await _Looks(session, rule, source).absent(markers)
+        await Looks(session, rule, source).absent(markers)
 
     async def _observe(self, session: Session, rule: Rule, source: Source | None) -> None:
         """Looks once for the markers that the context names. No node can delay the read."""
@@ -200,7 +196,7 @@ class Reader:
             return
         all_needs = [Needs(one, rule, None, session.reads.asked) for one in requests]
         wanted = {k: v for one in all_needs for k, v in one.wanted(in_snapshot=False).items()}
-        absent = await _Looks(session, rule, source).absent(wanted)
+        absent = await Looks(session, rule, source).absent(wanted)
         doubt = next(filter(None, (one.doubt() for one in all_needs)), None)
         if doubt is None and _fresh_since_s(session, rule) is not None:
             doubt = problems.no_checkpoint(source.server, "an observer writes none")
@@ -234,126 +230,6 @@ def _observe_at_node(
 
     if cluster is not None:
         background.run_in_thread(cluster.client, ask)
-
-
-class _Looks:
-    """Steps 2 and 3: finds out which markers one connection lacks."""
-
-    def __init__(self, session: Session, rule: Rule, source: Source) -> None:
-        self._rule, self._source = rule, source
-        self.witness = source.witness or session.reads.witnesses.setdefault(
-            source.server, Witness(source.server)
-        )
-        self.witness.serve(session)
-        snapshot = source.snapshot
-        self.in_snapshot = snapshot is not None and snapshot.is_taken
-        self.found = self.witness.found if rule.trust_connection else set()
-        if snapshot is not None and self.in_snapshot:
-            self.found = snapshot.covered
-        self.failure: Exception | None = None
-        """Why the last look has failed."""
-        self.may_recover = False
-        """Whether that look was the first in a row to fail, and has only lost its connection."""
-        self.checkpoints: list[str] = []
-        """Markers whose absence nothing excuses, because the primary may be the wrong one."""
-        self._has_lost: bool | None = None
-
-    def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
-        """Returns whether this server has taken one of the writes from this process."""
-        is_trusted = self._rule.trust_connection
-        return is_trusted and any(ledger.server_of(one) == self._server for one in branch_ids)
-
-    def unknown(self, wanted: Mapping[str, str | None]) -> list[str]:
-        """Returns the branches for which the connection has no evidence yet."""
-        witness = self.witness
-        rest = [one for one in wanted if one not in self.found]
-        if rest and witness.foreign:
-            rest = [one for one in rest if one not in witness.foreign]
-        return self._not_committed_here(rest) if witness.is_direct else rest
-
-    async def absent(self, wanted: Mapping[str, str | None]) -> dict[str, Absence]:
-        """Returns the branches that the connection lacks, each with the reason."""
-        missing = self.unknown(wanted)
-        if not missing or not (self._rule.trust_connection or self.in_snapshot):
-            return dict.fromkeys(missing, Absence.NO_LOOK)
-        had_failed, token, self.failure = bool(self.failure), suppressed.set(True), None
-        try:
-            for first in range(0, len(missing), LOOK_MAX):
-                some = missing[first : first + LOOK_MAX]
-                self.found.update(await resolved(self._source.look(self._rule, some)))
-            missing = [one for one in missing if one not in self.found]
-            absent = {one: Absence.LATE for one in missing if one in self.checkpoints}
-            if others := {one: wanted[one] for one in missing if one not in absent}:
-                absent |= await self._explain(others)
-        except Exception as error:  # noqa: BLE001 - any driver
-            self.failure = error
-            self.may_recover = isinstance(error, ConnectionError) and not had_failed
-            absent = dict.fromkeys(self._not_committed_here(missing), Absence.NO_LOOK)
-            if absent and not isinstance(error, RuntimeError | MissingTable):
-                _warn_once(self._source.server, error)
-        finally:
-            suppressed.reset(token)
-        return absent
-
-    async def hold(self, wanted: Iterable[str]) -> dict[str, Absence]:
-        """Keeps the server that has shown the markers for the read, or returns them as absent."""
-        hold, shown = self._source.hold, [one for one in wanted if one in self.found]
-        try:
-            if hold is None or not shown or await hold(self._rule, shown):
-                return {}
-        except Exception as error:  # noqa: BLE001 - any driver
-            self.failure = error
-            return dict.fromkeys(shown, Absence.NO_LOOK)
-        self.found.clear()
-        return dict.fromkeys(shown, Absence.LATE)
-
-    async def has_lost(self, branch_ids: Iterable[str]) -> bool:
-        """See `Source.has_lost`. A read asks once."""
-        if self._has_lost is None:
-            self._has_lost, ask = self.witness.is_primary, self._source.has_lost
-            if ask is not None and not self._has_lost:
-                with ignore(Exception), suppress():  # tidy: allow swallowing: the read then waits
-                    self._has_lost = await ask(self._rule, list(branch_ids)[:LOOK_MAX])
-        return self._has_lost
-
-    def gap_without_look(self) -> Gap:
-        """Returns why the connection has said nothing about a write."""
-        if isinstance(self.failure, RuntimeError) or not self._rule.trust_connection:
-            return Gap.CANNOT_LOOK
-        return Gap.LOOK_FAILED if self.failure and not self.may_recover else Gap.UNCONFIRMED
-
-    @property
-    def _server(self) -> str | None:
-        return self.witness.identity or None
-
-    def _not_committed_here(self, branch_ids: list[str]) -> list[str]:
-        if not (self._server and self._rule.trust_connection):
-            return branch_ids
-        return [one for one in branch_ids if not ledger.is_committed(one, self._server)]
-
-    async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, Absence]:
-        source, origins = self._source, {one: text or "" for one, text in missing.items()}
-        absent = dict(await source.explain(self._rule, origins)) if source.explain else {}
-        if len(absent) < len(origins):
-            here = await resolved(source.origin()) if source.origin else ""
-            absent = {one: _compare(text, here) for one, text in origins.items()} | absent
-        expired = _id_time(MARKER_TTL_S_MIN)
-        for branch_id, absence in list(absent.items()):
-            if absence is Absence.DELETED or ledger.lacks_marker(branch_id, self._server):
-                self.found.add(branch_id)
-                del absent[branch_id]
-            elif absence is Absence.DELETED_OR_FOREIGN:
-                self.found.add(branch_id)
-                self.witness.foreign.add(branch_id)
-                del absent[branch_id]
-            elif missing[branch_id] is None:
-                absent[branch_id] = Absence.NO_LOOK
-            elif absence is Absence.FOREIGN:
-                self.witness.foreign.add(branch_id)
-                del absent[branch_id]
-            elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
-                absent[branch_id] = Absence.UNCLEAR
-        return absent
 
 
 class _Problem(NamedTuple):
@@ -402,7 +278,7 @@ class _Read:
 
     async def wait(self, source: Source, checkpoints: Checkpoints) -> bool:
         """Steps 1 to 4. Returns whether the read has moved."""
-        looks = _Looks(self._session, self._rule, source)
+        looks = Looks(self._session, self._rule, source)
         pending: Collection[Needs] = self._needs
         changes, has_asked = self._session.changes, False
         added = None
@@ -500,7 +376,7 @@ class _Read:
         return _Demand(max(times), fresh_s is not None, repairs) if times else None
 
     async def _add_checkpoint(
-        self, source: Source, looks: _Looks, checkpoints: Checkpoints, demand: _Demand
+        self, source: Source, looks: Looks, checkpoints: Checkpoints, demand: _Demand
     ) -> CheckpointNeeds | None:
         """Adds a checkpoint to the needs of the read, unless its server is the primary."""
         rule, since_s, line, checkpoint = self._rule, demand.since_s, None, _IMPOSSIBLE
@@ -539,7 +415,7 @@ class _Read:
         self.problems.append(_Problem(needs, Gap.NO_CHECKPOINT, error))
 
     async def _round(
-        self, source: Source, looks: _Looks, pending: Collection[Needs]
+        self, source: Source, looks: Looks, pending: Collection[Needs]
     ) -> dict[Needs, dict[str, Absence]]:
         """Looks once. Returns the requests that still block the read, each with its blockers."""
         by_request = {one: one.wanted(in_snapshot=looks.in_snapshot) for one in pending}
@@ -572,7 +448,7 @@ class _Read:
         return blocked
 
     async def _gap(
-        self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
+        self, source: Source, looks: Looks, needs: Needs, lacking: Mapping[str, Absence]
     ) -> Gap:
         """Returns why these branches block the read."""
         if needs.is_mistaken:
@@ -589,7 +465,7 @@ class _Read:
         return await self._why_missing(source, looks, needs, awaited)
 
     async def _why_missing(
-        self, source: Source, looks: _Looks, needs: Needs, awaited: list[str]
+        self, source: Source, looks: Looks, needs: Needs, awaited: list[str]
     ) -> Gap:
         """Returns the likely reason why a look has not found these markers."""
         if isinstance(needs, CheckpointNeeds):
@@ -615,7 +491,7 @@ class _Read:
     async def _act(
         self,
         source: Source,
-        looks: _Looks,
+        looks: Looks,
         needs: Needs,
         known: Evidence,
         lacking: Iterable[str] = (),
@@ -662,7 +538,7 @@ class _Read:
                 await needs.ask(left_s, is_blocked=True)
 
     def _give_up(
-        self, source: Source, looks: _Looks, needs: Needs, gap: Gap, lacking: Mapping[str, Absence]
+        self, source: Source, looks: Looks, needs: Needs, gap: Gap, lacking: Mapping[str, Absence]
     ) -> None:
         """Notes the problem of a request for whose writes the read does not wait any longer."""
         first = next(iter(lacking), "of a request that the cluster no longer holds")
@@ -695,7 +571,7 @@ class _Read:
         self.problems.append(_Problem(needs, gap, error))
 
     def _note_unwatched(
-        self, source: Source, looks: _Looks, needs: Needs, lacking: Mapping[str, Absence]
+        self, source: Source, looks: Looks, needs: Needs, lacking: Mapping[str, Absence]
     ) -> None:
         """Reports a server that lacks a closed write, but may hold other data."""
         if unclear := [one for one in lacking if lacking[one] is Absence.UNCLEAR]:
@@ -775,28 +651,10 @@ def _grace_s(needs: Needs) -> float:
     return 0.0
 
 
-def _compare(origin: str, here: str) -> Absence:
-    """Compares two origins, each `servers/database`."""
-    if origin and origin == here:
-        return Absence.LATE
-    is_neighbour = origin and here and origin.partition("/")[0] == here.partition("/")[0]
-    return Absence.FOREIGN if is_neighbour else Absence.UNCLEAR
-
-
-def _id_time(age_s: float) -> str:
-    """Returns the time in an id of this age. It selects a policy, and is never evidence."""
-    return horizon.as_digits(int((clock.time() - age_s) * 1_000))
-
-
 def _age_s(branch_ids: Iterable[str]) -> float:
     """Returns the age of the youngest id, or 0 if an id has no time. It is never evidence."""
     ulids = [horizon.split(one)[1] for one in branch_ids]
     return clock.time() - horizon.time_ms(max(ulids)) / 1_000 if ulids and all(ulids) else 0.0
-
-
-def _warn_once(server: str, error: Exception) -> None:
-    if problems.reported.add((Gap.LOOK_FAILED, server)):
-        _log.warning("Cannot look for markers on %s: %s", server, error)
 
 
 def _count_move(service: str) -> None:

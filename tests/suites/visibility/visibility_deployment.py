@@ -25,7 +25,7 @@ from rendezvous_raft.propagation import calls, cookie
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
-from rendezvous_raft.tracking import checkpoints, needs, outages, reads, registrar, writes
+from rendezvous_raft.tracking import checkpoints, looks, needs, outages, reads, registrar, writes
 from rendezvous_raft.tracking.origins import Origin
 from rendezvous_raft.tracking.sources import NoCheckpoint, Source, Witness
 
@@ -175,7 +175,7 @@ class Deployment(World):
         self.process = Process(None)
         self.has_cluster = False
         self.takes_checkpoints = True
-        for module in (reads, needs, outages, writes, checkpoints, session):
+        for module in (reads, looks, needs, outages, writes, checkpoints, session):
             patch.setattr(module, "clock", self)
         patch.setattr(cookie, "time", self.time)
         patch.setattr(arrivals, "_ids", self.us._ids)
