@@ -159,7 +159,7 @@ class Site:
         host = self.hosts[name] = Host(name, address, f"{own}/root", entrance)
         layers = f"lowerdir=/site/common:/system,upperdir={own}/changes,workdir={own}/work"
         self.operator.run(f"""
-            mount -t overlay overlay {host.root} -o volatile,{layers}
+            mount -t overlay overlay {host.root} -o {layers}
             systemd-run --quiet --collect --unit host-{name} -p Delegate=yes -p Type=notify \\
               -p TimeoutStartSec=300 -p RestartForceExitStatus=133 -p RestartSec=2 \\
               -p KillSignal=SIGKILL -p 'ExecStopPost=-ip link delete vb-{name}' \\
