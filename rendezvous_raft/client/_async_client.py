@@ -113,7 +113,7 @@ class AsyncClient:
         retry: RetryPolicy | None = None,
         strict_names: bool = False,
     ) -> None:
-        if not (isinstance(region, str) and region.isascii()) or retry is not None:
+        if not (type(region) is str and region.isascii()) or retry is not None:
             checks.blame(AsyncClient.__init__, {"region": region, "retry": retry})
         if hooks is not None and (isinstance(hooks, type) or not hasattr(hooks, "attempt_ended")):
             raise InvalidArgument.for_field("hooks", "must be an instance of Hooks")

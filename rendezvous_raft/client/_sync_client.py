@@ -111,7 +111,7 @@ class Client:
         retry: RetryPolicy | None = None,
         strict_names: bool = False,
     ) -> None:
-        if not (isinstance(region, str) and region.isascii()) or retry is not None:
+        if not (type(region) is str and region.isascii()) or retry is not None:
             checks.blame(Client.__init__, {"region": region, "retry": retry})
         if hooks is not None and (isinstance(hooks, type) or not hasattr(hooks, "attempt_ended")):
             raise InvalidArgument.for_field("hooks", "must be an instance of Hooks")

@@ -206,8 +206,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if place and self.reader.observes:
             observations.name_data(".".join(filter(None, place)))
         if place and (request is None or request.unprotected):
-            is_routed = member.description.server_type in _ROUTERS and getattr(selector, "mode", 0)
-            is_replica = bool(is_routed) or not member.description.is_writable
+            is_routed = member.description.server_type in _ROUTERS and bool(
+                getattr(selector, "mode", 0)
+            )
+            is_replica = is_routed or not member.description.is_writable
             unprotected.note_read(self._rules_for(_address(member), place), is_replica=is_replica)
         if request is None:
             return member

@@ -117,7 +117,8 @@ class LastingSession(Session):
 
     def note_checkpoint(self) -> None:
         """Notes that the code takes care of the writes of others."""
-        self._trusted_until_s = self._original._trusted_until_s = clock.monotonic() + SCRIPT_S  # noqa: SLF001
+        self._trusted_until_s = clock.monotonic() + SCRIPT_S
+        self._original._trusted_until_s = self._trusted_until_s  # noqa: SLF001
 
     def learn(self, answer: RendezvousContext) -> None:
         """Adds the markers in a response or a result, whichever request it belongs to."""

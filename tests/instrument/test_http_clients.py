@@ -99,7 +99,7 @@ def get_blocking(client, url, headers, proxies):
         with urllib3.ProxyManager(proxy) if proxy else urllib3.PoolManager() as http:
             http.request("GET", url, headers=headers)
     elif client == "httpx":
-        with httpx.Client(proxy=proxy, trust_env=False, verify=False) as http:  # noqa: S501 - no TLS
+        with httpx.Client(proxy=proxy, trust_env=False, verify=False) as http:  # noqa: S501
             http.get(url, headers=headers, follow_redirects=True)
     else:
         with requests.Session() as http:
