@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from inspect import isasyncgenfunction, isgeneratorfunction
+from typing import ParamSpec, TypeVar
+
 from rendezvous_raft.context import DecoratingBlock, current_session, use_session
+from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.arrivals import new_request
+
+_ParametersT = ParamSpec("_ParametersT")
+_ResultT = TypeVar("_ResultT")
 
 
 class _Fresh(DecoratingBlock):
@@ -13,6 +21,16 @@ class _Fresh(DecoratingBlock):
 
     def __exit__(self, *_: object) -> None:
         self._using.__exit__()
+
+    def __call__(
+        self, function: Callable[_ParametersT, _ResultT]
+    ) -> Callable[_ParametersT, _ResultT]:
+        if isgeneratorfunction(function) or isasyncgenfunction(function):
+            raise InvalidArgument(
+                "@fresh() cannot decorate a generator, whose body runs after the call has returned;"
+                " put `with fresh():` around its reads"
+            )
+        return super().__call__(function)
 
     async def __aenter__(self) -> None:
         self.__enter__()

@@ -16,17 +16,22 @@ keeps the request, and the reads of both are counted once it has ended.
 from __future__ import annotations
 
 import math
+import operator
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from inspect import signature
-from typing import Any, Self
+from itertools import chain, takewhile
+from typing import Any, Self, cast
+from weakref import ref
 
 from rendezvous_raft import context
 from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import arrivals, uncovered
+from rendezvous_raft.instrument.freshness import fresh
 from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
@@ -123,7 +128,7 @@ def _start_thread(original: Hook, thread: Any) -> Any:
     had_own = "run" in vars(thread)
 
     def restore() -> None:
-        if vars(thread).get("run") is run_with_loan:  # another library may have wrapped it since
+        if vars(thread).get("run") is installed():  # another library may have wrapped it since
             del thread.run
             if had_own:
                 thread.run = run
@@ -134,6 +139,7 @@ def _start_thread(original: Hook, thread: Any) -> Any:
         return run()
 
     thread.run = run_with_loan
+    installed: Callable[[], object] = ref(run_with_loan)  # a cycle would keep the thread alive
     try:
         return original(thread)
     except RuntimeError:  # it has not started
@@ -144,13 +150,11 @@ def _start_thread(original: Hook, thread: Any) -> Any:
 # Processes
 
 
-def _encoded() -> str:
+def _encoded(*others: Session | None) -> str:
     """Returns the markers for a child. Its parent may wait for it within an open transaction."""
-    session = current_session()
-    markers = tuple(committed_markers(_requests_behind(session)).items())
-    return (
-        Lineage(markers, session.unnamed).encode(MARKERS_BYTES_MAX) if session and markers else ""
-    )
+    sessions = [one for one in (*others, current_session()) if one is not None]
+    markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
+    return Lineage(markers, sessions[0].unnamed).encode(MARKERS_BYTES_MAX) if markers else ""
 
 
 def _decoded(text: str, serves_others: Callable[[], bool] = _serves_others) -> LastingSession:
@@ -166,10 +170,22 @@ def _execute_child(original: Hook, /, *arguments: Any, **options: Any) -> Any:
         return original(*arguments, **options)
     call = signature(original).bind(*arguments, **options)
     given = call.arguments.get("env", {})
-    environ = os.environ if given is None else given
+    environ = _real_environment() if given is None else given
     if "RENDEZVOUS_AUTO" in map(os.fsdecode, environ):  # Any other child is not instrumented.
         call.arguments["env"] = {**environ, VARIABLE: text}
     return original(*call.args, **call.kwargs)
+
+
+def _real_environment() -> Mapping[Any, Any]:
+    """Returns what a child inherits. `os.environ` misses `os.putenv` and the changes of C code."""
+    try:
+        import ctypes  # noqa: PLC0415 - some builds of Python lack it
+
+        entries = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.CDLL(None), "environ")
+        pairs = [one.partition(b"=") for one in takewhile(bool, cast("Iterable[bytes]", entries))]
+    except (ImportError, OSError, TypeError, ValueError):
+        return os.environ
+    return {os.fsdecode(name): os.fsdecode(value) for name, _, value in pairs if name}
 
 
 def _start_process(original: Hook, process: object) -> Any:
@@ -183,11 +199,30 @@ def _enter_process(original: Hook, process: object, /, *arguments: Any, **option
     return original(process, *arguments, **options)
 
 
+@dataclass(frozen=True, slots=True)
+class _Submitted:
+    """A function for a pool. It gets its markers when it leaves, because `map` may write first."""
+
+    function: Hook
+    session: Session | None
+
+    def __call__(self, /, *arguments: Any, **options: Any) -> Any:
+        return _run_in(self.session, self.function, *arguments, **options)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        text = _encoded(self.session)
+        if self.session and self.session.fresh_block:
+            return partial, (_run_after, text, _run_fresh, self.function)
+        if text:
+            return partial, (_run_after, text, self.function)
+        return partial, (operator.call, self.function)
+
+
 def _submit(original: Hook, pool: object, function: Hook, /, *rest: Any, **options: Any) -> Any:
     if isinstance(pool, getattr(sys.modules.get("multiprocessing.pool"), "ThreadPool", ())):
         function = partial(_run_in, current_session(), function)
-    elif text := _encoded():
-        function = partial(_run_after, text, function)
+    else:
+        function = _Submitted(function, current_session())
     return original(pool, function, *rest, **options)
 
 
@@ -203,3 +238,8 @@ def _run_in(session: Session | None, function: Hook, /, *arguments: Any, **optio
 
 def _run_after(text: str, function: Hook, /, *arguments: Any, **options: Any) -> Any:
     return _run_in(_decoded(text, lambda: False), function, *arguments, **options)
+
+
+def _run_fresh(function: Hook, /, *arguments: Any, **options: Any) -> Any:
+    with fresh():
+        return function(*arguments, **options)

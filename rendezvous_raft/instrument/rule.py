@@ -149,6 +149,8 @@ class Rule:
                 raise InvalidArgument.for_field(name, "is empty, so that no read would be fresh")
         if any(not path.startswith(("/", "*")) for path in self.fresh_paths or ()):
             raise InvalidArgument.for_field("fresh_paths", 'must begin with "/", as in "/api/*"')
+        if any(re.search(r"[<>{}]|/:", path) for path in self.fresh_paths or ()):
+            raise InvalidArgument.for_field("fresh_paths", "must have * in place of a parameter")
         if self.fresh and not self.trust_connection:
             raise InvalidArgument.for_field("fresh", "needs trust_connection = true")
         found = _is_address(self.primary) if type(self.primary) is str else None

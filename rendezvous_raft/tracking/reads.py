@@ -205,6 +205,7 @@ class Reader:
             finding = Finding.STALE
         elif absent or doubt:
             cause = str(doubt or f"{source.server} cannot show the write {next(iter(absent))}")
+            cause = cause.removeprefix("nothing was read: ")
             finding = Finding.UNKNOWN
         else:
             if wanted:

@@ -154,6 +154,8 @@ def test_a_rule_chooses_paths_and_tasks(replica, fields, chosen):
         ({"fresh": True, "fresh_tasks": "a"}, "must be a list"),
         ({"fresh": True, "fresh_paths": []}, "is empty"),
         ({"fresh": True, "fresh_paths": ["api"]}, "must begin with"),
+        ({"fresh": True, "fresh_paths": ["/keys/<int:id>"]}, "in place of a parameter"),
+        ({"fresh": True, "fresh_paths": ["/keys/{id}"]}, "in place of a parameter"),
         ({"fresh": True, "trust_connection": False}, "needs trust_connection"),
         *(({"primary": one}, "host:port") for one in ("db", "db:0", "a@db:1", "x://db:1", 5)),
     ],
@@ -161,6 +163,18 @@ def test_a_rule_chooses_paths_and_tasks(replica, fields, chosen):
 def test_a_mistake_in_a_rule_is_named(fields, message):
     with pytest.raises(InvalidArgument, match=message):
         Rule(service="shop", **fields)
+
+
+def test_a_generator_is_refused_rather_than_left_stale():
+    def rows():
+        yield
+
+    async def rows_async():
+        yield
+
+    for function in (rows, rows_async):
+        with pytest.raises(InvalidArgument, match="cannot decorate a generator"):
+            fresh()(function)
 
 
 @pytest.mark.parametrize(("address", "count"), [("127.0.0.1", 1), ("1.2.3.4", 0)])
