@@ -14,7 +14,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rendezvous_raft.client import _calls, _messages, checks
+from rendezvous_raft.client import _admin, _calls, _messages, checks
 from rendezvous_raft.client._async_client import AsyncClient
 from rendezvous_raft.client._connections import Metadata
 from rendezvous_raft.client._errors import error_from_failure
@@ -51,7 +51,7 @@ __all__ = [
 
 METHODS: dict[str, _messages.Method[Any, Any]] = {
     method.name: replace(method, convert=lambda answer: answer)
-    for method in vars(_messages).values()
+    for method in (*vars(_messages).values(), *vars(_admin).values())
     if isinstance(method, _messages.Method)
 }
 """By their names in the protos."""
