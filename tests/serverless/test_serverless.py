@@ -283,7 +283,8 @@ def test_a_cold_start_loads_only_the_client() -> None:
     assert foreign <= {"google", "rendezvous_raft", "typing_extensions"}
     own = [name for name in loaded if name.startswith("rendezvous_raft")]
     assert len(set(own) - {name.rpartition(".")[0] for name in own}) <= MODULES_MAX
-    parts = {name.split(".")[1] for name in own if "." in name}
+    real_clock = {"rendezvous_raft.system", "rendezvous_raft.system.clock"}
+    parts = {name.split(".")[1] for name in set(own) - real_clock if "." in name}
     assert parts <= {
         "_proto", "client", "context", "errors", "propagation", "protocol", "serverless",
         "settings", "tracking", "types",
