@@ -292,7 +292,8 @@ def variables_of(session: Session) -> Context:
 def _begin(session: Session | None) -> tuple[_Block, Token[_Block | None]]:
     global _was_used  # noqa: PLW0603 - a fact about the whole process
     _was_used = True
-    current_session()  # leaves the blocks that have ended elsewhere
+    if _current.get() is not None:
+        current_session()  # leaves the blocks that have ended elsewhere
     block = _Block(session, _current.get())
     return block, _current.set(block)
 

@@ -167,7 +167,11 @@ class Patcher(ABC):
         if isinstance(hook, Always):  # Python 3.11 calls a subclass of `partial` more slowly.
             hook = partial(hook.func, *hook.args, **hook.keywords)
 
+        is_unconditional = runs_always and not is_of_datastore
+
         def call(*arguments: Any, **options: Any) -> Any:
+            if is_unconditional and patches and len(arguments) >= required:
+                return hook(original, *arguments, **options)
             if find_session() is None and needs_session:
                 if is_of_datastore and not is_suppressed() and claim_missing_context():
                     count_use_without_request()

@@ -99,7 +99,8 @@ class BrowserCookie:
             is_finished: Whether nobody else knows the request, so that it gets no further writes.
         """
         replaced: tuple[str, ...] = ()
-        if (lineage := context.lineage) is not None:
+        lineage = context.lineage
+        if lineage and (lineage.replaced or lineage.earlier or lineage.earlier_requests):
             replaced = lineage.replaced
             context = replace(
                 context, lineage=replace(lineage, earlier=(), earlier_requests=(), replaced=())
@@ -201,7 +202,7 @@ class BrowserCookie:
         """
         if NAME not in header:
             return [], 0
-        cookies = (cookie.strip().partition("=") for cookie in header.split(";"))
+        cookies = [cookie.strip().partition("=") for cookie in header.split(";")]
         texts = [text for name, _, text in cookies if name == NAME and len(text) <= VALUE_BYTES_MAX]
         lines: dict[str, _Line] = {}
         cut_until_s, now_s = 0, time()

@@ -91,7 +91,7 @@ def room_beside(own: Iterable[tuple[str, str]]) -> int:
 
 def size_of(headers: Iterable[tuple[str, str]]) -> int:
     """Returns the bytes that headers take in HTTP/1.1."""
-    return sum(len(f"{name}: {value}\r\n") for name, value in headers)
+    return len("".join([f"{name}: {value}\r\n" for name, value in headers]))
 
 
 @lru_cache(maxsize=256)

@@ -99,7 +99,8 @@ class ContextMiddleware:
         if call.session is not None:
             environ[IN_REQUEST] = True
         request = _Request(call.session)
-        file_wrapper, files = environ.get("wsgi.file_wrapper"), list[object]()
+        file_wrapper = environ.get("wsgi.file_wrapper")
+        files: list[object] = []
         if callable(file_wrapper) and not isinstance(file_wrapper, type):
             environ["wsgi.file_wrapper"] = partial(_wrap_file, file_wrapper, files)
         try:
@@ -114,7 +115,7 @@ class ContextMiddleware:
         if (
             isinstance(body, (list, tuple, bytes))
             or (is_wrapped and not _is_computed(getattr(body, "filelike", None)))
-            or any(body is one for one in files)
+            or (files and any(body is one for one in files))
         ):
             _end(call.session)
             return body

@@ -51,7 +51,7 @@ class IdFactory:
     ) -> None:
         self._now_ms = now_ms
         self._chance = chance
-        self._time: tuple[int, str] = (0, _time_text(0))
+        self._time: tuple[int, str] = (0, "0" * _TIME_LEN)
         self._drawn = 0, 0, BytesIO()
         """The millisecond and the process of the last draw, and its unused digits. The digits are
         valid only there and then, because a fork or an image of the machine has a copy."""
@@ -85,7 +85,9 @@ class IdFactory:
         drawn_ms, pid, unused = self._drawn
         length = count * _RANDOM_LEN
         if now_ms != drawn_ms or pid != os.getpid() or len(digits := unused.read(length)) < length:
-            drawn = self._chance(_RANDOM_LEN * max(_IDS_PER_DRAW, _CALLS_PER_DRAW * count))
+            is_busy = now_ms - drawn_ms <= 1  # Otherwise, further digits would only expire.
+            ids = max(_IDS_PER_DRAW, _CALLS_PER_DRAW * count) if is_busy else count
+            drawn = self._chance(_RANDOM_LEN * ids)
             unused = BytesIO(drawn.translate(_TO_DIGITS))
             digits = unused.read(length)
             self._drawn = now_ms, os.getpid(), unused

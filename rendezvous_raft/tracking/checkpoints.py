@@ -60,8 +60,8 @@ class Line:
     """The checkpoints for the reads of one rule on one server. Threads and loops can share it."""
 
     _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
-    _in_flight: dict[bool, Future[None]] = field(default_factory=dict)
-    """One for each kind of driver: a read that blocks its loop cannot wait for a task."""
+    _in_flight: dict[bool, list[Future[None]]] = field(default_factory=dict)
+    """The waiting reads, by kind of driver: a read that blocks its loop cannot wait for a task."""
     _overdue: tuple[str, float] = ("", 0.0)
 
     async def take(
@@ -84,15 +84,20 @@ class Line:
                     return latest
             elif latest.serves(since_s) or (proceeds and self._backs_off(latest, now_s)):
                 return Checkpoint(now_s, now_s, failure=latest.failure)
-            own: Future[None] = Future()
-            own.set_running_or_notify_cancel()  # so that no waiting task can cancel it
-            if (other := self._in_flight.setdefault(is_async, own)) is own:
+            own: list[Future[None]] = []
+            if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 try:
                     self._latest = latest = await _commit(upstream, rule, timeout_s)
                     return latest
                 finally:
                     del self._in_flight[is_async]
-                    own.set_result(None)
+                    for one in own:
+                        one.set_result(None)
+            other: Future[None] = Future()
+            other.set_running_or_notify_cancel()  # so that its task cannot cancel it
+            waiting.append(other)
+            if self._in_flight.get(is_async) is not waiting:  # It has ended meanwhile.
+                continue
             try:
                 if is_async:
                     await asyncio.wait_for(asyncio.wrap_future(other), _STEPS_MAX * timeout_s)

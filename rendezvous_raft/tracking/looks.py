@@ -73,6 +73,8 @@ class Looks:
                 some = missing[first : first + LOOK_MAX]
                 self.found.update(await resolved(self._source.look(self._rule, some)))
             missing = [one for one in missing if one not in self.found]
+            if not missing:
+                return {}
             absent = {one: Absence.LATE for one in missing if one in self.checkpoints}
             if others := {one: wanted[one] for one in missing if one not in absent}:
                 absent |= await self._explain(others)

@@ -167,8 +167,8 @@ class Reader:
         for one in (session, *earlier.sessions) if earlier else (session,):
             if one.unnamed or not (self.is_standalone or one.is_private):
                 return None
-            markers += [branch_id for branch_id in one.markers if branch_id.startswith(prefix)]
-        return markers
+            markers += one.markers
+        return [branch_id for branch_id in markers if branch_id.startswith(prefix)]
 
     def has_shown_all(self, witness: Witness, session: Session, rule: Rule) -> bool:
         """Returns whether earlier requests have found all that a read needs on its connection."""
@@ -425,7 +425,9 @@ class _Read:
         was_late = until_s and clock.monotonic() < until_s and self._rule.when_late == "primary"
         if was_late and looks.unknown(wanted) and await self._move(source, pending):
             raise _Moved
-        absent = await looks.absent(wanted) or await looks.hold(wanted)
+        absent = await looks.absent(wanted)
+        if not absent and source.hold is not None:
+            absent = await looks.hold(wanted)
         if not (absent or any(one.needs_wait for one in pending)):
             return {}
         blocked = {}

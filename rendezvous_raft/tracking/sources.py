@@ -141,6 +141,8 @@ class Witness:
         """Until then, reads go to the primary without another look."""
         self.settled: dict[str, int] = {}
         """For each service, the `Session.changes` at which a read has had all its evidence."""
+        self.settled_for: tuple[Callable[[], Session | None], int] | None = None
+        """A weak reference to the session for which all services are settled, and its `changes`."""
         self._lasts = lasts
         self._settled_in: dict[str, object] = {}
         """The `Session.fresh_block` of that read."""
@@ -164,7 +166,7 @@ class Witness:
             self._request, self.late_until_s = session.identity, 0.0
             if not self._lasts or len(self.found) > LOOK_MAX or self.foreign:
                 self.found = set()
-            self.foreign, self.settled = set(), {}
+            self.foreign, self.settled, self.settled_for = set(), {}, None
         elif session.is_lasting and len(self.found) + len(self.foreign) > 2 * LOOK_MAX:
             self.found, self.foreign = set(), set()
 

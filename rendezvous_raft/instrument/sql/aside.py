@@ -110,6 +110,7 @@ class Aside:
     async def insert(self, writes: Sequence[Write]) -> None:
         """Writes markers in the open transaction. Commits them if it is empty, or none."""
         facts = await self.facts()
+        self.catalog.checkpoints.clear()  # None of them follows this write.
         by_schema: dict[str, list[str]] = {}
         for write in writes:
             for rule, branch_id in write.markers:

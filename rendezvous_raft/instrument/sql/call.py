@@ -222,7 +222,8 @@ class Call:
                 await self._wait(rules, state.snapshot)
             state.note_snapshot()
         reach = await self._aside.catalog.reach(statement, rules, self._aside.ask)
-        self._owner.matching(reach.tables)  # reports the patterns that match nothing
+        if reach.tables:
+            self._owner.matching(reach.tables)  # reports the patterns that match nothing
         has_changed = Step.CHANGE in statement.steps or Step.DEFINITION in statement.steps
         writes = bool(reach.written) and not await self._aside.is_read_only(
             in_doubt=not has_changed

@@ -157,6 +157,8 @@ class Catalog:
         words = frozenset() if changes else statement.calls
         if (changes or statement.reads) and not all(rule.is_whole for rule in rules):
             words = statement.words
+        elif not (words or is_opaque):  # Most statements need no name to find their rules.
+            return Reach(list(rules) if statement.reads else [], list(rules) if changes else [], [])
         tables, hidden = list(words), "rc" if is_opaque else ""
         for word, (names, letters) in (await self._look_up(words, ask)).items():
             tables += names

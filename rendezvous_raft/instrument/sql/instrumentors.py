@@ -10,7 +10,7 @@ import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from typing import Any, ClassVar, Self
 
@@ -235,6 +235,7 @@ class MysqlInstrumentor(SqlInstrumentor):
     libraries = ("pymysql", "MySQLdb", "alembic")
 
 
+@cache
 def adapter(library: str) -> Any:
     """Returns the module with the functions `hooks` and `link_to` for a library."""
     return import_module(ADAPTERS[library])
@@ -243,9 +244,12 @@ def adapter(library: str) -> Any:
 def link_to(connection: Any, libraries: Iterable[str]) -> Link | None:
     """Returns the link to a connection, if it belongs to one of these libraries."""
     connection = unwrapped(connection)
-    modules = packages_of(connection) - _unusable
-    links = (adapter(name).link_to(connection) for name in libraries if name in modules)
-    return next(links, None)
+    modules = packages_of(connection)
+    for name in libraries:
+        if name in modules and name not in _unusable:
+            link: Link | None = adapter(name).link_to(connection)
+            return link
+    return None
 
 
 def _configured_databases() -> Iterator[tuple[bool, Address]]:

@@ -34,6 +34,8 @@ class Status(Enum):
     READY = auto()
     """Idle or open: the driver does not say."""
 
+    __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
+
 
 LIBPQ_STATUS = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED, Status.LOST)
 """By the result of `PQtransactionStatus`."""
@@ -193,7 +195,7 @@ def redirected(parameters: Mapping[str, Any], address: Address | None) -> dict[s
 
 def as_text(value: object, encoding: str = "utf-8") -> str:
     """Returns a statement or a column as text, whichever type the driver has for it."""
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value).decode(encoding, "surrogateescape")
     return str(value)
 

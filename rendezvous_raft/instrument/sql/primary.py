@@ -105,10 +105,10 @@ class Route:
 
 def may_move(owner: SqlInstrumentor, connection: object = None) -> bool:
     """Returns whether a read on a connection may have to wait. It is quicker than a `Move`."""
-    session = current_session()
-    if session is None or owner.reader.is_idle(session) or is_suppressed():
+    if (tracked := owner.known(connection)) is not None and tracked.is_settled(owner):
         return False
-    return (tracked := owner.known(connection)) is None or not tracked.is_settled(owner)
+    session = current_session()
+    return not (session is None or owner.reader.is_idle(session) or is_suppressed())
 
 
 def addresses_in(options: Mapping[str, Any], *, is_mysql: bool) -> Iterator[Address]:

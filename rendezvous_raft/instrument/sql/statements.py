@@ -44,6 +44,8 @@ class Step(Enum):
     SETTING = auto()
     """Concerns neither the data nor the end of the transaction."""
 
+    __hash__ = object.__hash__  # That of `Enum` runs Python code for each test in a set.
+
 
 DATA_STEPS = frozenset({Step.QUERY, Step.CHANGE, Step.DEFINITION, Step.UNKNOWN})
 

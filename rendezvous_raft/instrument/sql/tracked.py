@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Protocol
+from weakref import ref
 
 from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument.rule import Rule
@@ -75,19 +76,23 @@ class Tracked:
         session = current_session()
         if session is None or session.unprotected:
             return False
+        witness, rules, changes = self.peer.witness, self.rules, session.changes
+        last = witness.settled_for
+        if last and last[1] == changes and last[0]() is session and not prepared.pending:
+            return True
         if owner.reader.is_idle(session):
             return True
         if prepared.pending and any(one in prepared.pending for one in session.markers):
             return False  # anybody may have committed it since the last read
-        witness, rules = self.peer.witness, self.rules
-        if rules is None:
-            return False
+        if not rules:
+            return rules is not None
         for rule in rules:
             if not (
                 witness.is_settled(session, rule.service)
                 or owner.reader.has_shown_all(witness, session, rule)
             ):
                 return False
+        witness.settled_for = ref(session), changes
         return True
 
     def can_skip(self, owner: Owner, text: str, *, is_mysql: bool) -> bool:

@@ -28,7 +28,6 @@ from rendezvous_raft.instrument.sql.link import (
     Link,
     Reopen,
     Status,
-    as_rows,
     as_text,
     redirected,
 )
@@ -36,6 +35,7 @@ from rendezvous_raft.instrument.sql.statements import Statement
 from rendezvous_raft.shims.sql_drivers import unwrapped
 from rendezvous_raft.tracking.flavors import resolved
 
+_IDLE = int(pq.TransactionStatus.IDLE)
 _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
 """An attribute of a pipeline. A fetch empties it too, but leaves its implicit transaction open."""
 
@@ -60,9 +60,9 @@ class PsycopgLink(Link):
     def status(self) -> Status:
         """See `Link.status`."""
         status = LIBPQ_STATUS[int(self.connection.pgconn.transaction_status)]
-        if status is Status.LOST or not self.has_pipeline():
-            return status
         pipeline = self.connection._pipeline
+        if not (pipeline and pipeline.level) or status is Status.LOST:
+            return status
         is_first = self.is_preparing and getattr(pipeline, _ENDS_WITH_SYNC, True)
         is_free = not pipeline.result_queue and (self.is_synchronized or is_first)
         return status if is_free else Status.BUSY
@@ -90,9 +90,9 @@ class PsycopgLink(Link):
         """See `Link.run`."""
         if self.is_async:
             async with self.connection.lock:
-                return as_rows(await self.connection.wait(self._exchange(text)))
+                return list(await self.connection.wait(self._exchange(text)))
         with self.connection.lock:
-            return as_rows(self.connection.wait(self._exchange(text)))
+            return list(self.connection.wait(self._exchange(text)))
 
     async def begin(self) -> None:
         """See `Link.begin`."""
@@ -135,9 +135,11 @@ class PsycopgLink(Link):
         twin.connection.prepare_threshold = None  # the primary may be behind a pooler
 
     def _exchange(self, text: str) -> Generator[Any, Any, Rows]:
-        pgconn, encoding = self.connection.pgconn, "ascii"
-        with suppress(psycopg.NotSupportedError):  # Python has no codec for it
-            encoding = self.connection.info.encoding
+        pgconn, encoding = self.connection.pgconn, "utf-8"
+        if self.connection.closed or pgconn.parameter_status(b"client_encoding") != b"UTF8":
+            encoding = "ascii"
+            with suppress(psycopg.NotSupportedError):  # Python has no codec for it
+                encoding = self.connection.info.encoding
         if has_pipeline := pgconn.pipeline_status:
             pgconn.exit_pipeline_mode()
         try:
@@ -275,7 +277,7 @@ def _execute(
         and type(arguments[0]) is str
         and (tracked := owner.known(connection))
         and connection.autocommit
-        and connection.pgconn.transaction_status == pq.TransactionStatus.IDLE
+        and connection.pgconn.transaction_status == _IDLE
         and not connection._pipeline
         and tracked.can_skip(owner, arguments[0], is_mysql=False)
     )
