@@ -578,9 +578,9 @@ function lostUntilS(secret, header, nowMs) {
   const list = /rendezvous-seen=((\d{1,12})\.(\d{1,12})\.([0-9a-f-]{0,128}))\.([0-9a-f]{16})/;
   const [, text, expiresS, lostS, seen, given] = list.exec(header) ?? [];
   if (!text) return 0;
-  const untilS = Number(stampsIn(header).every((one) => seen.includes(one)) ? lostS : expiresS);
-  if (untilS * 1000 <= nowMs) return 0;
-  return timingSafeEqual(Buffer.from(given), Buffer.from(signList(secret, text))) ? untilS : 0;
+  const lossEndS = Number(stampsIn(header).every((one) => seen.includes(one)) ? lostS : expiresS);
+  if (lossEndS * 1000 <= nowMs) return 0;
+  return timingSafeEqual(Buffer.from(given), Buffer.from(signList(secret, text))) ? lossEndS : 0;
 }
 
 function newStamps(secret, header, expiresS) {

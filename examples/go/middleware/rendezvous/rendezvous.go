@@ -885,11 +885,11 @@ func lostUntilS(secret, cookies string) int64 {
 			until = expires
 		}
 	}
-	untilS, _ := strconv.ParseInt(until, 10, 64)
-	if untilS <= time.Now().Unix() || !hmac.Equal([]byte(given), []byte(signList(secret, text))) {
+	lossEndS, _ := strconv.ParseInt(until, 10, 64)
+	if lossEndS <= time.Now().Unix() || !hmac.Equal([]byte(given), []byte(signList(secret, text))) {
 		return 0
 	}
-	return untilS
+	return lossEndS
 }
 
 // newStamps returns the names and values of the cookies that go with a response.
