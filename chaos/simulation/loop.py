@@ -250,10 +250,10 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         self.kill()
         _set_running_loop(self)
         try:
-            for task in list(self._tasks):
+            while self._tasks:  # A `finally` block may create another task.
+                self._forget(task := next(iter(self._tasks)))
                 task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
                 _close(task.get_coro())
-            self._tasks.clear()
             self._ready.clear()
         finally:
             _set_running_loop(None)
