@@ -53,7 +53,7 @@ WORKERS = {
     "arq": "-m arq on_arq.Settings",
     "django": "on_django.py work",
 }
-WAYS = {"celery": 29, "rq": 27, "dramatiq": 20, "huey": 22, "arq": 12, "django": 13}
+WAYS = {"celery": 29, "rq": 27, "dramatiq": 20, "huey": 23, "arq": 12, "django": 13}
 
 
 @pytest.fixture

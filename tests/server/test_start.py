@@ -110,7 +110,7 @@ def test_the_last_attempt_ends_with_a_status_that_systemd_restarts() -> None:
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read(ROOT / "deploy" / "systemd" / "rendezvous.service")
     assert unit["Unit"]["StartLimitIntervalSec"] == "0"
-    assert unit["Service"]["Restart"] == "on-failure"
+    assert unit["Service"]["Restart"] == "always"
     final = [int(status) for status in unit["Service"]["RestartPreventExitStatus"].split()]
     assert process.returncode == node_process.EXIT_BLOCKED
     assert process.returncode not in final

@@ -92,7 +92,7 @@ def no_request(name):
     assert outcome(send("again", name, False)) == 1
 
 
-@way(REFUSED, in_request=False)
+@way(in_request=False)  # The task waits for a checkpoint.
 def damaged(name):
     content = {"t": None, "f": "note", "a": [name], "k": {}, "et": 1, "rendezvous_context": [{}]}
     serialize = Settings.job_serializer or arq.jobs.pickle.dumps

@@ -96,7 +96,7 @@ def beat(name):
     Scheduler(app, lazy=True).apply_async(entry)
 
 
-@way(REFUSED, in_request=False)
+@way(in_request=False)  # The task waits for a checkpoint.
 def damaged(name):
     headers = {"rendezvous_context": [1, {}], "rendezvous_markers": 7}
     assert (idle.si().set(headers=headers) | note.si(name)).delay().get(60) is None

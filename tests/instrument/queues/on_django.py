@@ -94,7 +94,7 @@ def no_request(name):
     note.enqueue(name)
 
 
-@way(REFUSED, in_request=False)
+@way(in_request=False)  # The task waits for a checkpoint.
 def damaged(name):
     with transaction.atomic():
         row = note.enqueue(name).db_result

@@ -72,7 +72,7 @@ def no_request(name):
     note.send(name)
 
 
-@way(REFUSED, in_request=False)
+@way(in_request=False)  # The task waits for a checkpoint.
 def damaged(name):
     broker.enqueue(again.message(name, False).copy(options={"rendezvous_context": [1, {}]}))
 

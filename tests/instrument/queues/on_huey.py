@@ -73,10 +73,15 @@ def no_write(name):
 
 @way(REFUSED, in_request=False)
 def no_request(name):
+    note(name)
+
+
+@way(in_request=False)  # The retry says that a context was lost, and so waits for a checkpoint.
+def retry_without_request(name):
     assert again(name, False, RetryTask).get(**BLOCK) == 1
 
 
-@way(REFUSED, in_request=False)
+@way(in_request=False)  # The task waits for a checkpoint.
 def damaged(name):
     serializer.comp, sign = False, serializer._sign
     data = serializer._unsign(queue.serialize_task(note.s(name))) + b"\nrendezvous:\xff"

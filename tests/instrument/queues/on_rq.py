@@ -122,7 +122,7 @@ def id_of_an_older_job(name):
     queue.enqueue(NOTE, name, job_id=name)
 
 
-@way(REFUSED, in_request=False)
+@way(in_request=False)  # The task waits for a checkpoint.
 def damaged(name):
     (job := queue.create_job(AGAIN, [name, "raise", False], retry=rq.Retry(1))).save()
     queue.connection.hset(job.key, mapping={"rendezvous_context": b"\xff", b"rendezvous_end": "?"})
