@@ -25,6 +25,12 @@ RETRY_S = 0.2
 """How long the next one waits."""
 THOROUGH_S = 30.0
 """How often one of them gets `ANSWER_S` again, which a distant node may need."""
+_USED_SHARE = 0.25
+"""A call that fails after this share of its timeout has used it up.
+
+A client gives up when its next pause would end too late. The pauses double, and jitter may halve
+each, so that can happen after a third of the time.
+"""
 SHARDS_MAX = 256
 """Shards that an `Outage` tells apart, by a hash of their name."""
 NO_ANSWER = "no node answers: a recent call has used up its time"
@@ -64,7 +70,8 @@ class Outage:
         self, client: Any, session: Session, error: RendezvousError, began_s: float
     ) -> bool:
         """Notes a failed call. Returns whether it has used up its time without an answer."""
-        if clock.monotonic() - began_s < self.patience_s(session) / 2 or not _is_silence(error):
+        is_quick = clock.monotonic() - began_s < self.patience_s(session) * _USED_SHARE
+        if is_quick or not _is_silence(error):
             return False
         if session.min_revision > FIRST_REVISION or session.cluster_identity or session.unnamed:
             await self.check(client, session)

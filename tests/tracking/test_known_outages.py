@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +15,7 @@ from support.waiting import until_sync
 
 from rendezvous_raft import Client, DeadlineExceeded, RendezvousContext, errors, use_context
 from rendezvous_raft.client import background
+from rendezvous_raft.client._policy import CallKind, Retries, RetryPolicy
 from rendezvous_raft.context import Session
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.tasks import jobs
@@ -136,6 +139,27 @@ def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
     assert timeouts == [1, 0.2, 0.2, 0.2, 0.2, 0.2, 1, 0.2]
     outage.end(far)
     assert outage.patience_s(far) == 1
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_no_jitter_of_the_retries_hides_an_outage(is_repeated, monkeypatch):
+    now = SimpleNamespace(s=1.0, monotonic=lambda: now.s)
+    monkeypatch.setattr(outages, "clock", now)
+    session, refused = Session.private("r"), errors.Unreachable("connection refused")
+    for chances in itertools.product((0, 1), repeat=7):
+        outage = outages.Outage()
+        if is_repeated:
+            outage.begin(session)
+            now.s += outages.OUTAGE_S
+        retries = Retries(["node"], RetryPolicy(), chance=iter(chances).__next__)
+        began_s, end_s = now.s, now.s + outage.patience_s(session)
+        attempt = retries.first(CallKind.READ, began_s, end_s, None)
+        with suppress(errors.Unreachable):
+            while True:
+                attempt = retries.after(attempt, refused, CallKind.READ, now=now.s, deadline=end_s)
+                now.s += attempt.pause_s
+        run_now(outage.note_failure(None, session, refused, began_s))
+        assert outage.is_known(session), chances
 
 
 def test_the_time_of_a_move_is_charged_to_the_request(monkeypatch):
