@@ -85,7 +85,6 @@ class _Progress:
         "earlier",
         "exports",
         "has_ended",
-        "has_learned_cut",
         "has_writes",
         "is_damaged",
         "is_down",
@@ -149,7 +148,7 @@ class _Progress:
         self.open: dict[str, None] = {}
         """The markers of the request's open transactions in this process."""
         self.callers_open: tuple[str, ...] = ()
-        self.others_open = self.has_learned_cut = False
+        self.others_open = False
         self.is_down: Callable[[], bool] | None = None
         self.others_revision = 0
         """The highest revision that did not come from the registration of its own markers."""
@@ -393,11 +392,6 @@ class Session:
     def others_open(self) -> bool:
         """Whether a received context has said that some of its markers may be uncommitted."""
         return self._progress.others_open
-
-    @property
-    def has_learned_cut(self) -> bool:
-        """Whether a response or a result has had no room for all its markers."""
-        return self._progress.has_learned_cut
 
     @property
     def has_ended(self) -> bool:
@@ -720,8 +714,6 @@ class Session:
             self._progress.has_writes = True
             self._progress.begun = None
             self._learn_markers(answer)
-            if answer.lineage and CUT_OFF in answer.lineage.unnamed:
-                self._progress.has_learned_cut = True
             self._progress.changes += 1
             if not self._fold(answer.min_revision, answer.cluster_identity):
                 branch_ids += (_foreign_branch(answer.cluster_identity),)

@@ -24,7 +24,7 @@ from rendezvous_raft.context import (
     current_context,
     current_session,
 )
-from rendezvous_raft.context.lineage import CUT_OFF, Lineage
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
 from rendezvous_raft.system.clock import monotonic
@@ -207,15 +207,13 @@ def _read(headers: Headers, on_dropped: DropHook | None) -> tuple[RendezvousCont
     return context, bool(faults)
 
 
-def _lineage_for_caller(session: Session, lineage: Lineage, received: RendezvousContext) -> Lineage:
-    """Returns the lineage for a response. The caller still has all that it has sent or cut off."""
-    markers, unnamed, sent = lineage.markers, lineage.unnamed, received.lineage or Lineage()
-    if CUT_OFF in sent.unnamed and not session.has_learned_cut:
-        unnamed = tuple(one for one in unnamed if one != CUT_OFF)
+def _lineage_for_caller(lineage: Lineage, received: RendezvousContext) -> Lineage:
+    """Returns the lineage for a response. The caller still has all that it has sent."""
+    markers, sent = lineage.markers, received.lineage or Lineage()
     if len(sent.markers) > ECHOED_MAX:
         known = dict(sent.markers)
         markers = tuple(one for one in markers if one[0] not in known)
-    return Lineage(markers, unnamed, (), lineage.replaced, lineage.uncommitted)
+    return Lineage(markers, lineage.unnamed, (), lineage.replaced, lineage.uncommitted)
 
 
 class IncomingCall:
@@ -315,7 +313,7 @@ class IncomingCall:
         has_new_markers = not session.markers.keys() <= named.keys()
         if not (new or has_new_markers) and context.min_revision == received.min_revision:
             return {}
-        lineage = context.lineage and _lineage_for_caller(session, context.lineage, received)
+        lineage = context.lineage and _lineage_for_caller(context.lineage, received)
         answer = _fitting(session, replace(context, unacknowledged=new, lineage=lineage))
         if answer.unacknowledged == (UNCONFIRMED,) and self._on_dropped is not None:
             self._on_dropped("too_long")

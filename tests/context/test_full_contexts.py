@@ -64,13 +64,10 @@ def test_an_origin_that_cannot_be_sent_on_counts_as_damaged():
     assert RendezvousContext.decode("1;r=r;m=\udcff!a").encode() == "1;r=r;m=;u=*"
 
 
-@pytest.mark.parametrize(("answer", "unnamed"), [("m=!b", ()), ("m=!b;u=+", (CUT_OFF,))])
-def test_a_response_reports_only_a_cut_that_its_caller_has_not_made(answer, unnamed):
-    call = IncomingCall(
-        {"rendezvous-context": "1;r=r;m=!a;u=+"}, on_dropped=None, start_request=None
-    )
-    call.session.learn(RendezvousContext.decode(f"1;r=r;{answer}"))
-    assert RendezvousContext.from_headers(call.response_headers()).lineage.unnamed == unnamed
+def test_a_response_admits_that_its_context_is_full():
+    call = IncomingCall({"rendezvous-context": "1;r=r;m=!a"}, on_dropped=None, start_request=None)
+    call.session.learn(RendezvousContext.decode("1;r=r;m=!b;u=+"))
+    assert RendezvousContext.from_headers(call.response_headers()).lineage.unnamed == (CUT_OFF,)
 
 
 def test_a_context_says_what_it_has_left_out_of_a_cookie():
