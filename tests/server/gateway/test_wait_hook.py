@@ -134,6 +134,7 @@ async def test_it_never_guesses(world, node, monkeypatch):
         ([("rendezvous-context", f"1;r={one}") for one in "ab"], LONG, "context_lost"),
         ("1;r=open;m=no-id", LONG, "cannot_know"),
         (f"1;r={new};m=db!{marker};u=+", LONG, "cannot_know"),
+        (f"1;r={new};m=db!{marker};b=+", LONG, "cannot_know"),
         (f"1;r={new};m=db!{marker};u=*", LONG, "cannot_know"),
         (f"1;r={new};m=;u=?", LONG, "cannot_know"),
         (f"1;r={new};v=1;m=;u=posts-", LONG, "cannot_know"),
