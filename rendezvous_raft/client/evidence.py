@@ -43,6 +43,7 @@ class Reason(enum.StrEnum):
     UNWATCHED_SERVER = "unwatched_server"
     HOLD = "hold"
     NO_CHECKPOINT = "no_checkpoint"
+    UNKNOWN_DRIVER = "unknown_driver"
 
 
 _log = logging.getLogger(__name__)

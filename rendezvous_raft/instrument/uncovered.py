@@ -1,7 +1,7 @@
 """Names the drivers and web frameworks that Rendezvous does not instrument, and warns of them.
 
-No hook sees the calls of such a driver, so the warning at its import is the only sign. The reads
-under such a framework are also counted, as are those under a framework that this module lacks.
+No hook sees the calls of such a driver, so its import counts once in place of its reads. The reads
+under such a framework are counted one by one, as are those under one that this module lacks.
 `queues.py` does the same for task queues. Both load at the start of every process.
 """
 
@@ -37,7 +37,10 @@ SERVERS = (
 )
 """The modules of web servers. `outside.py` notices those of the standard library."""
 
-_DRIVER = "[[%s]] does not cover %s, so its writes are not tracked and its reads do not wait. %s"
+_DRIVER = (
+    "[[%s]] does not cover %s, which %s imports, so its writes are not tracked and its reads do not"
+    " wait. %s"
+)
 _WITH_SQL = "With SQLAlchemy, rename the table to [[sqlalchemy]]; see docs/datastores/sql.md"
 _OTHERWISE = "docs/instrumentation.md lists the drivers that Rendezvous supports"
 _FRAMEWORK = (
@@ -54,9 +57,22 @@ def warn_after_import(tables: Collection[str]) -> None:
         is_sql = table in {"postgres", "mysql"}
         for module in () if is_sql and "sqlalchemy" in tables else DRIVERS.get(table, ()):
             advice = _WITH_SQL if is_sql else _OTHERWISE
-            after_import(module, partial(_log.warning, _DRIVER, table, module, advice))
+            after_import(module, partial(_report_driver, module, table, advice))
     for module in FRAMEWORKS:
         after_import(module, partial(_log.warning, _FRAMEWORK, module.partition(".")[0]))
+
+
+def _report_driver(module: str, table: str, advice: str) -> None:
+    from rendezvous_raft.client import evidence  # noqa: PLC0415 - these would slow down each start
+    from rendezvous_raft.system.callers import place_in_application  # noqa: PLC0415
+    from rendezvous_raft.tracking import observations  # noqa: PLC0415
+
+    place = place_in_application()
+    _log.warning(_DRIVER, table, module, place, advice)
+    if observations.is_on():
+        observations.note(observations.Finding.UNCOVERED, module, place)
+    else:
+        evidence.count(evidence.Reason.UNKNOWN_DRIVER)
 
 
 def has_server() -> bool:

@@ -49,6 +49,8 @@ class Finding(StrEnum):
     """A replica was read without the context that names the writes to look for."""
     REFUSED = "refused"
     """A write that cannot be tracked would have raised `NotSupported`."""
+    UNCOVERED = "uncovered"
+    """A process has imported a driver that is not instrumented."""
 
 
 Key = tuple[str, str, str]
@@ -59,6 +61,7 @@ _TITLES = {
     Finding.UNKNOWN: "Reads without evidence either way",
     Finding.UNPROTECTED: "Reads of replicas outside of a request, or without its context",
     Finding.REFUSED: "Writes that cannot be tracked, and are refused without --observe",
+    Finding.UNCOVERED: "Imports of drivers that are not covered, whose reads may have been stale",
 }
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
 _data: ContextVar[str] = ContextVar("rendezvous_observed_data", default="")
@@ -87,7 +90,8 @@ def place_for_later() -> str:
 def note(finding: Finding, service: str, place: str = "", cause: str = "") -> None:
     """Counts a finding. Logs the 1st, the 10th, the 100th and so on at each place. Never blocks."""
     with _lock:
-        place = place and _described(place, "" if finding is Finding.REFUSED else _data.get())
+        is_read = finding not in {Finding.REFUSED, Finding.UNCOVERED}
+        place = place and _described(place, _data.get() if is_read else "")
         key = finding.value, service, place
         if key not in _counts and len(_counts) >= PLACES_MAX:
             key = finding.value, service, "other places"
@@ -97,7 +101,7 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
         _send()
     if counter is not None:
         counter.labels(finding.value).inc()
-    if finding is not Finding.FRESH and str(count).rstrip("0") == "1":
+    if finding not in {Finding.FRESH, Finding.UNCOVERED} and str(count).rstrip("0") == "1":
         what = f"write would be {finding}" if finding is Finding.REFUSED else f"read is {finding}"
         _log.warning(
             "Rendezvous observes: a %s at %s (%d so far)%s",
@@ -120,7 +124,7 @@ def summary(counts: Mapping[Key, int]) -> str:
     totals: Counter[str] = Counter()
     for (finding, _, _), count in counts.items():
         totals[finding] += count
-    reads = totals.total() - totals[Finding.REFUSED] - totals[Finding.UNPROTECTED]
+    reads = totals[Finding.FRESH] + totals[Finding.STALE] + totals[Finding.UNKNOWN]
     lines = [
         f"Rendezvous observed {totals[Finding.STALE]} stale reads among {reads} after a write."
     ]

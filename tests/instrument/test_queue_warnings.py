@@ -77,3 +77,20 @@ def test_other_drivers_and_frameworks_warn_too(tmp_path):
     lines = warnings(tmp_path, "import valkey, bottle, aiopg, valkey", rules)
     expected = ["[[redis]] does not cover valkey", "Rendezvous does not cover bottle"]
     assert [line.partition(",")[0] for line in lines] == expected
+
+
+def test_another_driver_is_counted_once_and_observed_with_its_place(tmp_path, monkeypatch):
+    install(tmp_path, "valkey", "valkey")
+    (tmp_path / "shop.py").write_text("import valkey\nimport valkey\n")
+    rules = f'{RULES}[[redis]]\nservice = "shop"\n'
+    program = (
+        "import shop, sys; from rendezvous_raft.client import evidence;"
+        " print(evidence.reads_without_evidence(), file=sys.stderr)"
+    )
+    warning, counted = warnings(tmp_path, program, rules)
+    assert "shop.py:1 in <module>" in warning
+    assert counted == "{'unknown_driver': 1}"
+    monkeypatch.setenv("RENDEZVOUS_OBSERVE", "true")
+    *_, title, row = warnings(tmp_path, program, rules)
+    assert title.startswith("Imports of drivers that are not covered")
+    assert row.split()[:3] == ["1", "valkey", "shop.py:1"]
