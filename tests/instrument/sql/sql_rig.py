@@ -12,6 +12,7 @@ import inspect
 import select
 import socket
 import threading
+import time
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from importlib.util import find_spec
@@ -32,6 +33,7 @@ from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrument
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
+from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
 
 POSTGRES = ["psycopg", "psycopg_async", "psycopg2", "asyncpg"]
@@ -95,6 +97,7 @@ class Servers:
         self.kind = kind
         self.is_mysql = is_mysql = bool(kind)
         loop = asyncio.new_event_loop()  # for the link between the servers
+        loop.time = clock.monotonic  # With a frozen clock, the link would hold its data for years.
         thread = threading.Thread(target=loop.run_forever, daemon=True)
         thread.start()
         stack.callback(loop.close)
@@ -153,10 +156,10 @@ class Servers:
         self._turn(self._link.heal)
         self.sql(f"INSERT INTO posts VALUES ('{self._ticks}', '')")
         while not self.sql(f"SELECT 1 FROM posts WHERE id = '{self._ticks}'", region="us"):
-            pass
+            time.sleep(0.001)
         # The standby's confirmation shows whom it follows, also after the cut.
         while not self.is_mysql and self.sql(UNCONFIRMED):
-            pass
+            time.sleep(0.001)
         self._turn(self._link.cut)
 
     @contextmanager
