@@ -23,6 +23,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # Nothing that depends on the speed of the machine: no deadline, no complaint about slowness.
 _UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
@@ -56,6 +57,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # 3.14, `gc.freeze()` in `pytest_collection_finish` hides that owner, and the warning is false.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     option = config.option
+    if option.hypothesis_profile == "ci":
+        # Hypothesis also draws the constants of all modules that the process has imported so far.
+        # Those depend on the tests that a worker got earlier, so no seed would repeat a run.
+        pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
     if hasattr(config, "workerinput"):
         return  # the controller has decided
     ordering = getattr(option, "randomly_seed", "default")

@@ -35,8 +35,7 @@ def untried() -> set[str]:
 def test_three_nodes_do_what_the_model_says() -> None:
     """Runs until every rule was taken, and every property could have failed.
 
-    The seed alone does not decide what one run tries: Hypothesis also draws constants of the
-    modules that the process happens to have imported.
+    One run may miss a rare rule, so further ones follow with fixed seeds.
     """
     # semantics: G2, G2.1, G3, G3.1, G3.2, G3.3, G4, G5, G5.1, G6, G6.1, G7, G7.1
     # semantics: W1, W2, W2.3, W2.5, W3, W4, W4.1, W4.2, W4.4, W4.5, W4.6, W5, W6, W6.1
