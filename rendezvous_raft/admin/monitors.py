@@ -16,7 +16,7 @@ from rendezvous_raft.admin.rules import check_addition, entries_of, plan_rules
 from rendezvous_raft.admin.servers import Server, parse_server, parse_servers
 from rendezvous_raft.admin.standalone import SetUp, add_to
 from rendezvous_raft.admin.target import Target
-from rendezvous_raft.admin.trial import Trial
+from rendezvous_raft.admin.trial import Trial, behind_alias
 from rendezvous_raft.instrument.automatic import RULES_FILE
 from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.primaries import DATABASES
@@ -56,8 +56,15 @@ def set_up_cluster(
     connection = {"endpoints": list(target.endpoint_list), **files}
     try:
         servers = parse_servers(urls)
+        real = behind_alias(servers[0]) if apply_schema else None
         plan = plan_rules(
-            rules, servers, standalone=False, service=service, patterns=patterns, fresh=fresh
+            rules,
+            servers,
+            standalone=False,
+            service=service,
+            patterns=patterns,
+            fresh=fresh,
+            real=real,
         )
         config, watches = plan_monitors(monitors, plan.service, servers, connection)
     except ValueError as error:

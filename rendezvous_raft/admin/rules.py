@@ -120,6 +120,7 @@ def plan_rules(
     service: str | None = None,
     patterns: Sequence[str] = (),
     fresh: bool = False,
+    real: Server | None = None,
 ) -> Plan:
     """Returns what a file needs so that it protects a database. Changes nothing.
 
@@ -130,6 +131,7 @@ def plan_rules(
         service: The name of the service. None: that of a rule for the database, or the database's.
         patterns: `servers` of the rule. Empty: they follow from the servers.
         fresh: Whether all reads are fresh.
+        real: The primary with the real name of its database, which covers all its aliases.
 
     Raises:
         ValueError: An argument is invalid, or the file is unreadable or contradicts the arguments.
@@ -139,7 +141,7 @@ def plan_rules(
     fields: dict[str, Any] = {
         "service": name,
         "regions": list(dict.fromkeys(one.region for one in servers)),
-        "servers": list(patterns) or _patterns(servers),
+        "servers": list(patterns) or _patterns([*servers, real] if real else servers),
     }
     for one in (name, *fields["regions"]):  # as a cluster would, if the application gets one
         if not 0 < len(one.encode(errors="replace")) <= NAME_BYTES_MAX or not one.isprintable():
@@ -161,6 +163,8 @@ def plan_rules(
         before = inputs.read_text(file) if file.exists() else ""
         tables = _tables(file) if before.strip() else {}
         notes = list(_advice_for_file(file, tables, standalone=standalone)) if tables else []
+        if real and any(_covers(one, real) for one in entries_of(tables, real.kind)):
+            servers = [primary := real, *servers[1:]]
         if rule := _existing_rule(tables, primary, name, patterns, is_named=bool(service)):
             advice = list(_advice_for_rule(rule, servers, standalone=standalone))
             if fresh and not _is_on(rule, "fresh"):

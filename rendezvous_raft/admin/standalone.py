@@ -17,7 +17,7 @@ from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.admin.libraries import alembic_notes, check_adapters, check_queues
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import Server, parse_servers
-from rendezvous_raft.admin.trial import Trial
+from rendezvous_raft.admin.trial import Trial, behind_alias, covers
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.automatic import RULES_FILE, load_rules
 from rendezvous_raft.instrument.instrumentor import Rule
@@ -52,8 +52,15 @@ def set_up(
     file = Path(RULES_FILE)
     try:
         servers = parse_servers(urls)
+        real = behind_alias(servers[0]) if apply_schema else None
         plan = plan_rules(
-            file, servers, standalone=True, service=service, patterns=patterns, fresh=fresh
+            file,
+            servers,
+            standalone=True,
+            service=service,
+            patterns=patterns,
+            fresh=fresh,
+            real=real,
         )
     except ValueError as error:
         raise OperationFailed(str(error), cause=Cause.USAGE) from None
@@ -111,7 +118,7 @@ def diagnose(file: Path, servers: Sequence[Server], timeout_s: float) -> list[Fi
             return [*findings, Finding("failed", "servers", detail, advice)]
         primary = servers[0]
         own = [rule for kind, rule in rules if kind in {primary.kind, None}]
-        covering = [rule for rule in own if rule.serves(primary.name)]
+        covering = [rule for rule in own if covers(rule, primary)]
         if not covering:
             detail = f"no rule for {primary.kind} covers {primary.name}, so writes are not tracked"
             advice = "correct `servers` in the rule, or add one with `rendezvous init --standalone`"
@@ -159,7 +166,7 @@ def _send_marker(rule: Rule, servers: Sequence[Server], timeout_s: float) -> Ite
         detail = "no replica was checked"
         yield Finding("warning", service, detail, "add the URL of each replica to the command")
     for replica in replicas:
-        if not rule.serves(replica.name):
+        if not covers(rule, replica):
             detail = f"its rule does not cover {replica.name}, so reads there are not protected"
             yield Finding("failed", service, detail, "add it to `servers` in the rule")
         yield from trial.follow(replica, branch_id)

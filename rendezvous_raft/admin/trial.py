@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from urllib.parse import quote, urlsplit
 
 from rendezvous_raft.admin.failures import AGAIN, OperationFailed
 from rendezvous_raft.admin.findings import Finding, explain, lacks_table, not_arrived
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.monitor.primaries import DATABASES, SLOW_TIMEOUT_S, Database, connected
 from rendezvous_raft.monitor.publications import WouldStopSubscribers
@@ -23,6 +25,22 @@ def creation_command(kind: str, *, for_cluster: bool) -> str:
     if for_cluster:
         return f"rendezvous monitor schema --datastore {kind} --apply --endpoint PRIMARY_URL"
     return "rendezvous init --standalone --apply-schema PRIMARY_URL"
+
+
+def behind_alias(server: Server) -> Server | None:
+    """Returns a server with the real name of its database, if a pooler has given it another."""
+    if server.kind == "postgres":
+        # A `Trial` explains a failure.
+        with suppress(ProbeError), connected(server) as database:
+            if (name := database.real_name()) != server.database:
+                url = urlsplit(server.url)._replace(path=f"/{quote(name, safe='')}")
+                return replace(server, url=url.geturl())
+    return None
+
+
+def covers(rule: Rule, server: Server) -> bool:
+    """Returns whether an application applies a rule to a server, by its alias or its real name."""
+    return rule.serves(server.name) or rule.serves((behind_alias(server) or server).name)
 
 
 @dataclass(frozen=True, slots=True)

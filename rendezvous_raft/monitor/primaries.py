@@ -117,6 +117,10 @@ class Database(ABC):
         """
         del ready, creates
 
+    def real_name(self) -> str:
+        """Returns the name of the database, for which the URL may have the alias of a pooler."""
+        return self._server.database
+
     def subscribed_slots(self) -> list[str]:
         """Returns the names by which a primary knows the logical subscriptions of this server."""
         return []
@@ -287,6 +291,9 @@ class _Postgres(_Sql):
 
     def subscribed_slots(self) -> list[str]:
         return [name for (name,) in self._run(publications.SUBSCRIBED_SLOTS)]
+
+    def real_name(self) -> str:
+        return str(self._run("SELECT current_database()::text")[0][0])
 
     def _oid(self) -> str:
         return f"to_regclass(convert_from(decode('{self._table().encode().hex()}', 'hex'), 'UTF8'))"

@@ -377,3 +377,14 @@ async def test_a_subscriber_that_shows_its_table_needs_no_confirmation(store, wa
     await command(*STANDALONE, primary, url)
     await copy.run("ALTER SUBSCRIPTION s REFRESH PUBLICATION WITH (copy_data = false)")
     await command("doctor", primary, url, "--timeout", "60")
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_the_rule_for_one_alias_of_a_pooler_covers_the_others(store):
+    # A stand-in for PgBouncer: libpq prefers the option to the name in the path.
+    writes, reads = (f"{url}_{n}?dbname=postgres" for n, url in enumerate(urls_of(store)))
+    await command(*STANDALONE, writes)
+    assert 'servers = ["*/postgres_0", "*/postgres"]' in (rules := RULES.read_text())
+    await command("doctor", writes, reads)
+    await command(*STANDALONE, writes.replace("_0", "_other"))
+    assert RULES.read_text() == rules
