@@ -192,6 +192,11 @@ class SqlUpstream:
                 yield address
         if (place := rule.primary_address) is not None:
             yield Address(*place, real, "")
+            # A pooler may offer the primary only under another alias, which the rule then names.
+            names = () if is_mysql else (one.partition("/")[2] for one in rule.servers)
+            for name in dict.fromkeys(names):
+                if name not in {"", real} and set(name).isdisjoint("*?["):
+                    yield Address(*place, name, "")
 
     async def _rank(
         self, rule: Rule, replica: PostgresReplica | MysqlReplica | None, _: Link, aside: Aside

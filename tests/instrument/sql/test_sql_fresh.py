@@ -25,6 +25,7 @@ from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.instrument.sql import instrumentors, primary
+from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import checkpoints
 
@@ -169,6 +170,21 @@ def test_a_read_only_connection_gets_its_checkpoint(rig):
     url = rig.servers.urls["us"] + "?options=-cdefault_transaction_read_only%3Don"
     with request():
         assert is_held(rig.connect(url=url))
+    assert len(rig.servers.markers()) == 1
+
+
+@using(["psycopg"])
+def test_the_primary_may_have_another_alias_than_the_replica(rig, monkeypatch):
+    real, database = PsycopgLink.address, urlsplit(rig.servers.urls["eu"]).path
+    # A stand-in for PgBouncer: the primary does not know the name that the reader uses.
+    monkeypatch.setattr(PsycopgLink, "address", lambda link: real(link)._replace(database="alias"))
+    servers, address = (
+        ["*/alias", "*/template1", f"*{database}"],
+        address_of(rig.servers.urls["eu"]),
+    )
+    rig.instrument(standalone=True, fresh=True, servers=servers, primary=address)
+    with request():
+        assert is_held(rig.connect("us"))
     assert len(rig.servers.markers()) == 1
 
 
