@@ -2,13 +2,13 @@
 
 Every acknowledged registration and close is found on every node afterwards, at one digest; every
 wait that was answered "nothing open" was right. The nodes are child processes with real files.
+`test_chaos_kill.py` also kills a follower, and all nodes at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import random
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -115,16 +115,7 @@ async def check_ledger(endpoints: list[str], ledger: Ledger) -> None:
             assert (lost, reopened) == ([], [])
 
 
-@pytest.mark.parametrize(
-    "victim",
-    [
-        "leader",
-        pytest.param("follower", marks=[pytest.mark.slow, pytest.mark.long]),
-        pytest.param("all", marks=[pytest.mark.slow, pytest.mark.long]),
-    ],
-)
-async def test_sigkill_under_load_loses_nothing(victim: str, tmp_path: Path, seed: int) -> None:
-    chance = random.Random(seed)
+async def test_killing_the_leader_under_load_loses_nothing(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster:
         endpoints = [node.grpc_address for node in cluster.nodes]
         ledger, stop = Ledger(), asyncio.Event()
@@ -136,15 +127,10 @@ async def test_sigkill_under_load_loses_nothing(victim: str, tmp_path: Path, see
             for _ in range(2):
                 await acknowledged_grows(ledger, by=200)
                 leader = await leader_of(client)
-                names = [node.name for node in cluster.nodes]
-                if victim != "all":
-                    others = [name for name in names if name != leader]
-                    names = [leader] if victim == "leader" else [chance.choice(others)]
-                pids = [cluster.process(name).pid for name in names]
-                for pid in pids:
-                    os.kill(pid, signal.SIGKILL)
+                pid = cluster.process(leader).pid
+                os.kill(pid, signal.SIGKILL)
                 await acknowledged_grows(ledger, by=200)
-                while any(cluster.process(name).pid in pids for name in names):
+                while cluster.process(leader).pid == pid:
                     await asyncio.sleep(0.05)
             stop.set()
             await asyncio.gather(*writers)
