@@ -16,7 +16,8 @@ def servers(tmp_path_factory):
 
 
 @pytest.fixture
-def rig(servers, request):
+def rig(servers, request, tmp_path):
+    """Ends before `tmp_path` is deleted, because a test may start further servers there."""
     from sql_rig import Rig
 
     with Rig(servers(request.param), request.param) as rig:
