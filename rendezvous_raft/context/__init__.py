@@ -157,7 +157,7 @@ def set_outside(find: Callable[[], Session] | None) -> None:
 
 
 def borrow(find: Callable[[], Session | None]) -> None:
-    """Lets a function choose the session for the rest of this thread, outside of its own blocks."""
+    """Lets a function choose the session of this thread wherever no block has chosen one."""
     _current.set(_Borrowed(find))
 
 

@@ -18,8 +18,10 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 from redis import Redis
+from rq.job import Job
 from support.redis_markers import marked
 
+from rendezvous_raft.instrument.tasks.rq import _name_of
 from rendezvous_raft.lab.stores.redis import RedisStore
 
 pytestmark = pytest.mark.slow
@@ -112,3 +114,9 @@ async def test_every_reader_sees_the_write(traced, standalone, environment):
     seen = json.loads(output)
     assert len(seen) == 26
     assert [way for way, is_seen in seen.items() if not is_seen] == []
+
+
+def test_a_method_as_a_job_of_rq_has_the_name_of_its_module():
+    functions = json.loads, json.JSONEncoder().encode, Redis.from_url
+    names = [_name_of(Job.create(one, connection=Redis())) for one in functions]
+    assert names == ["json.loads", "json.encoder.JSONEncoder.encode", "redis.client.Redis.from_url"]

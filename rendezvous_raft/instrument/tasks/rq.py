@@ -136,8 +136,12 @@ def _end_of(job: Any, job_id: str) -> object:
 
 
 def _name_of(job: Any) -> object:
+    """Returns the full name of a job's function. RQ names a method without its class."""
     try:
-        return job.func_name
+        if (owner := job.instance) is None:
+            return job.func_name
+        kind = owner if isinstance(owner, type) else type(owner)
+        return f"{kind.__module__}.{kind.__qualname__}.{job.func_name}"
     except Exception:  # noqa: BLE001 - RQ reports a job that it cannot load
         return ""
 
