@@ -355,7 +355,7 @@ async def test_commands_that_nobody_waits_for_share_an_entry():
     assert not any(call.done() for call in calls)
     bench.apply(bench.batches[1])
     await asyncio.gather(*calls)
-    bench.commits.submit([b"4"], now_s() + 10, may_delay=True)
+    bench.commits.submit(b"4", now_s() + 10, may_delay=True)
     await advance(0.085)
     assert len(bench.taken) == 2, "after an entry with several commands, the delay is doubled"
     await advance(0.015)
@@ -398,9 +398,9 @@ async def test_no_command_is_delayed_near_its_deadline():
 async def test_a_command_with_parts_counts_each_until_it_is_reduced():
     bench = Bench(proposals_in_flight_max=5)
     commits, deadline_s = bench.commits, now_s() + 10
-    proposal = commits.submit([b"abcd"], deadline_s, parts=4)
+    proposal = commits.submit(b"abcd", deadline_s, parts=4)
     with pytest.raises(errors.Overloaded):
-        commits.submit([b"ef"], deadline_s, parts=2)
+        commits.submit(b"ef", deadline_s, parts=2)
     proposal.reduce(b"abc")
     proposal.reduce(b"ab")
     await settle()
@@ -413,5 +413,5 @@ async def test_a_command_with_parts_counts_each_until_it_is_reduced():
     await settle()
     assert (bench.taken[2], len(commits)) == ([b"a"], 1)
     bench.apply(bench.batches[2])
-    assert len(await proposal.answer) == 1
+    assert (await proposal.answer).revision == 1
     assert (len(commits), commits._queued, commits._bytes) == (0, 0, 0)
