@@ -4,10 +4,11 @@ A proposal is one command with a deadline and an answer. A command that serves s
 as many parts, and the limits and counts of this module take each part as a command.
 
 When a batch leaves. Proposals are batched at the end of a loop iteration. The batch leaves at once
-if fewer than `entries_unpaced_max` entries are in flight and most of the clients that got the
-previous answers have sent their next command. Otherwise it waits for a short pause, because many
-small entries cost more than a few large ones. Between regions, each entry is in flight for a whole
-round trip. Up to `entries_in_flight_max` entries may therefore follow each other, at a slower pace.
+if fewer than `entries_unpaced_max` entries are in flight and the clients that got the previous
+answers have sent their next command: most of them together, or all of them one by one. Otherwise it
+waits for a short pause, because many small entries cost more than a few large ones. Between
+regions, each entry is in flight for a whole round trip. Up to `entries_in_flight_max` entries may
+therefore follow each other, at a slower pace.
 
 Proposals that nobody waits for leave with the next batch of others, or `entry_delay_ms_max` after
 the previous one. So the first one after a quiet time leaves at once. After a batch with several
@@ -36,10 +37,10 @@ from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, NodeLimits
 
 ENTRY_PACE_S = 0.002
 ENTRY_PACE_PER_COMMAND_S = 0.0005
-"""The pause after an entry: a constant, plus a part that grows with the number of its commands and
-doubles while several entries are in flight. Each entry costs every node about a millisecond,
-whatever its size. Under load the pause therefore makes entries larger; with few clients it stays
-short. `entry_pace_ms_max` limits it."""
+"""The pause after an entry: a constant, plus a part that grows with the commands expected for the
+next one, and doubles while several entries are in flight. Each entry costs every node about a
+millisecond, whatever its size. Under load the pause therefore makes entries larger; with few
+clients it stays short. `entry_pace_ms_max` limits it."""
 TIMER_PRECISION_S = 0.001
 """Timers of uvloop may run this much too early."""
 
@@ -139,6 +140,8 @@ class GroupCommit:
         """Whether the newest batch was full, so that proposals stayed in the queue."""
         self._seen = 0
         """How many commands were in the queue when `_may_send` was last called."""
+        self._expected = 1
+        """How many commands the queue has when each client that was last answered is back."""
         self._is_awaited = False
         """Whether somebody waits for a proposal in the queue."""
         self._hurried_until_s = float("-inf")
@@ -263,15 +266,15 @@ class GroupCommit:
                 return False
         in_flight = len(self._in_flight)
         arrived, self._seen = self._queued - self._seen, self._queued
-        per_command_s = ENTRY_PACE_PER_COMMAND_S
+        size, per_command_s = max(self._last_size, self._expected), ENTRY_PACE_PER_COMMAND_S
         if in_flight >= self._limits.entries_in_flight_max:
             return False
         if in_flight >= self._limits.entries_unpaced_max:
             per_command_s *= 2
-        elif self._was_full or 2 * arrived >= self._last_size:
+        elif self._was_full or 2 * arrived >= size or self._queued >= size:
             return True
         pace_max_s = self._limits.entry_pace_ms_max / 1000
-        pace_s = min(ENTRY_PACE_S + per_command_s * self._last_size, pace_max_s)
+        pace_s = min(ENTRY_PACE_S + per_command_s * size, pace_max_s)
         wait_s = self._last_sent_s + pace_s - self._clock.monotonic_s()
         if wait_s <= 0:
             return True
@@ -324,6 +327,7 @@ class GroupCommit:
         if batch is None:
             return
         self._release(batch.proposals)
+        self._expected = self._queued + batch.count
         if len(answers) != len(batch.proposals):
             raise ValueError(f"{len(answers)} results for {len(batch.proposals)} commands")
         for proposal, answer in zip(batch.proposals, answers, strict=True):

@@ -152,18 +152,33 @@ async def test_callers_who_are_all_back_at_once_wait_for_nothing() -> None:
         call.cancel()
 
 
+@pytest.mark.parametrize("count", [7, 8])
 @in_virtual_time
-async def test_callers_who_come_back_one_by_one_travel_together() -> None:
+async def test_callers_who_come_back_one_by_one_travel_together(count: int) -> None:
     bench = Bench()
     calls = [bench.propose(bytes([number])) for number in range(8)]
     await settle()
     bench.apply(bench.batches[0])
-    for number in range(8):
-        calls.append(await bench.on_its_way(bytes([number])))
+    for number in range(count):
         await advance(0.0005)
-    assert [len(commands) for commands in bench.taken] == [8]
+        assert len(bench.taken) == 1
+        calls.append(await bench.on_its_way(bytes([number])))
+    assert len(bench.taken) == (2 if count == 8 else 1), "the last caller ends the pause"
     await advance(0.01)
-    assert [len(commands) for commands in bench.taken] == [8, 8]
+    assert [len(commands) for commands in bench.taken] == [8, count]
+    for call in calls:
+        call.cancel()
+
+
+@in_virtual_time
+async def test_a_small_entry_does_not_split_up_the_callers_behind_it() -> None:
+    bench = Bench()
+    calls = [bench.propose() for _ in range(2)]
+    await settle()
+    calls += [await bench.on_its_way() for _ in range(6)]
+    bench.apply(bench.batches[0])
+    calls += [await bench.on_its_way() for _ in range(2)]
+    assert [len(commands) for commands in bench.taken] == [2, 8]
     for call in calls:
         call.cancel()
 
