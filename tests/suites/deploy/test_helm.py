@@ -94,6 +94,36 @@ def test_the_probes_speak_the_protocol_of_the_http_port(setting: str, scheme: st
     assert [node[key]["httpGet"]["scheme"] for key in node if "Probe" in key] == [scheme] * 3
 
 
+@pytest.mark.parametrize("authorization", ["enforce", "off"])
+def test_prometheus_scrapes_each_pod_once_and_only_nodes_with_tls(authorization: str) -> None:
+    values = f"podMonitor: true\nsettings: {{http_tls: true, authorization: {authorization}}}"
+    endpoints = render("shop", EVERYTHING + values)["PodMonitor/shop"]["spec"][
+        "podMetricsEndpoints"
+    ]
+
+    def scrape(**labels: str) -> tuple[str, object]:
+        def passes(rule: dict[str, Any]) -> bool:
+            matches = re.fullmatch(rule["regex"], labels[rule["sourceLabels"][0]])
+            return rule["action"] == ("keep" if matches else "drop")
+
+        (found,) = (
+            endpoint
+            for endpoint in endpoints
+            if all(passes(rule) for rule in endpoint["relabelings"] if "action" in rule)
+        )
+        return found.get("scheme", "http"), found.get("tlsConfig")
+
+    files: dict[str, object] = {"ca": {"secret": {"name": "certificates", "key": "ca.pem"}}}
+    if authorization == "enforce":
+        files["cert"] = {"secret": {"name": "certificates", "key": "viewer.pem"}}
+        files["keySecret"] = {"name": "certificates", "key": "viewer-key.pem"}
+    for pod in ("shop-0", "shop-1", "shop-2"):
+        tls = {"serverName": f"{pod}.shop-nodes.default.svc", **files}
+        assert scrape(node=pod, role="node") == ("https", tls)
+    for role in ("monitor", "gateway"):
+        assert scrape(node=f"shop-{role}-x", role=role) == ("http", None)
+
+
 def test_the_address_of_one_pod_is_refused_for_all() -> None:
     values = 'insecure: true\nsettings: {compat_main_address: "10.0.1.10:7603"}'
     done = helm("template", "shop", str(HELM / "rendezvous"), values=values, check=False)

@@ -12,6 +12,11 @@ app.kubernetes.io/component: node
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{- /* The protocol of the nodes' HTTP port. Monitors and gateways always use plain HTTP. */}}
+{{- define "rendezvous.scheme" -}}
+{{ has (.Values.settings.http_tls | toString | lower) (list "true" "yes" "on" "1") | ternary "HTTPS" "HTTP" }}
+{{- end }}
+
 {{- /* The members as JSON: {"all": [{name, region, host}], "own": [those of this release]}. */}}
 {{- define "rendezvous.members" -}}
 {{- $listed := dict }}

@@ -26,7 +26,7 @@
 {{- fail (printf "settings.%s: applies to every pod, but only one can have %v; use the host [::] for each pod's own addresses" $name $address) }}
 {{- end }}
 {{- end }}
-{{- $scheme := has (.Values.settings.http_tls | toString | lower) (list "true" "yes" "on" "1") | ternary "HTTPS" "HTTP" }}
+{{- $scheme := include "rendezvous.scheme" . }}
 {{- $toml := mergeOverwrite $settings (omit .Values.settings "authorization") | toToml }}
 apiVersion: v1
 kind: ConfigMap
