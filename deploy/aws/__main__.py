@@ -25,7 +25,7 @@ from deploy.aws.account import (
     Step,
     is_missing,
 )
-from deploy.aws.cluster import Machine, Region, UnusableFile, read_cluster
+from deploy.aws.cluster import Machine, Region, UnusableFile, read_cluster, watch_files
 from deploy.aws.cost import credits_cost, has_credits, monthly_cost
 from deploy.aws.credentials import OtherAuthority, check_authority, settle_authorization
 from deploy.aws.network import firewall, network
@@ -139,7 +139,15 @@ def check_file(account: Account, only: Machine | None = None) -> None:
     settle_authorization(account)
     account.require(*([only.region] if only else account.cluster.regions))
     cluster = account.cluster
-    creation.check_limits(account, (only,) if only else cluster.machines + cluster.gateways)
+    checked = (only,) if only else cluster.machines + cluster.gateways
+    creation.check_limits(account, checked)
+    left = ((one.region.watches, path) for one in checked for path in watch_files(one).left)
+    for watches, path in dict.fromkeys(left):
+        click.echo(
+            f"warning: {watches} names {path}, which is not copied to the monitors. Correct the "
+            "path, unless the user rendezvous finds that file on their machines.",
+            err=True,
+        )
     if not only:
         applications.check(account)
 

@@ -277,7 +277,7 @@ def installation(account: Account, machine: Machine) -> str:
     }
     if machine.role == "dashboards":
         own = "install_dashboards.sh"
-        values |= dashboards.VERSIONS
+        values |= dashboards.VERSIONS | {"ready_urls": " ".join(dashboards.READY_URLS)}
     else:
         own = "install_rendezvous.sh"
         values |= {

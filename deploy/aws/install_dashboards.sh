@@ -1,4 +1,8 @@
-# Continues install.sh on the machine with Prometheus and Grafana.
+# Continues install.sh on the machine with Prometheus and Grafana. It succeeds only if both are
+# ready afterwards. Otherwise it puts the previous installation back.
+mkdir -p /opt/rendezvous-dashboards
+exec 9</opt/rendezvous-dashboards
+flock --wait 300 9 || { echo "error: another installation still runs here" >&2 && exit 1; }
 
 # Prometheus publishes no signed packages, so its archive must have the digest in dashboards.py.
 case $(uname -m) in
@@ -19,6 +23,62 @@ if [ ! -e "$programs/complete" ]; then
   touch "$programs/complete"
 fi
 "$programs/promtool" check config "$work/prometheus/prometheus.yml" >&2
+
+units=(prometheus grafana-server)
+replaced=(
+  /etc/prometheus /etc/grafana/provisioning/{dashboards,datasources} /etc/yum.repos.d/grafana.repo
+  /etc/systemd/system/{prometheus.service,grafana-server.service.d/rendezvous.conf}
+)
+undo=/opt/rendezvous-dashboards/undo
+
+# are_ready SECONDS. systemd reports a start before these programs have read their settings.
+are_ready() {
+  for url in $ready_urls; do
+    curl --silent --fail --max-time 10 --retry "$1" --retry-delay 1 --retry-max-time "$1" \
+      --retry-all-errors "$url" >/dev/null || { echo "error: $url is not ready" >&2 && return 1; }
+  done
+}
+save() {
+  rm -rf "$undo" "$undo.new"
+  mkdir "$undo.new"
+  for number in "${!replaced[@]}"; do
+    [ ! -e "${replaced[number]}" ] || cp -a "${replaced[number]}" "$undo.new/$number"
+  done
+  rpm --query grafana >"$undo.new/package" || rm "$undo.new/package"
+  if systemctl is-enabled --quiet prometheus 2>/dev/null; then touch "$undo.new/enabled"; fi
+  mv "$undo.new" "$undo"
+}
+roll_back() {
+  set +e
+  trap '' INT TERM
+  local whole=yes
+  for one in "${units[@]}"; do journalctl --quiet --unit "$one" --lines 10 --output cat; done
+  [ -e "$undo/enabled" ] || systemctl disable --quiet --now "${units[@]}"
+  if [ -e "$undo/package" ] && [ "$(rpm --query grafana)" != "$(<"$undo/package")" ]; then
+    dnf install --quiet --assumeyes "$(<"$undo/package")" || whole=
+  fi
+  for number in "${!replaced[@]}"; do
+    rm -rf "${replaced[number]}"
+    [ ! -e "$undo/$number" ] || cp -a "$undo/$number" "${replaced[number]}" || whole=
+  done
+  systemctl daemon-reload
+  if [ -e "$undo/enabled" ]; then
+    systemctl reset-failed "${units[@]}" # systemd refuses a unit that has crashed too often
+    systemctl restart "${units[@]}" && are_ready 90 || whole=
+  fi
+  if [ -n "$whole" ]; then
+    rm -rf "$undo"
+    echo "error: the installation has failed, and its changes are undone"
+  else
+    echo "error: the installation has failed, and so has the return to the copies in $undo"
+  fi
+  rm -rf "$work"
+  exit 1
+}
+# The copies of a run that was killed still count, unless both programs work.
+if [ ! -e "$undo" ] || are_ready 0 2>/dev/null; then save; fi
+trap 'roll_back >&2' EXIT
+trap 'exit 1' INT TERM
 
 # dnf checks the signatures of the repository and of the package.
 cat >/etc/yum.repos.d/grafana.repo <<END
@@ -73,6 +133,9 @@ Environment=GF_ANALYTICS_REPORTING_ENABLED=false
 END
 
 systemctl daemon-reload
-systemctl enable --quiet prometheus grafana-server
-systemctl restart prometheus grafana-server
+systemctl enable --quiet "${units[@]}"
+systemctl restart "${units[@]}"
+are_ready 90
+trap - EXIT
+rm -rf "$undo" "$work"
 echo "installed release $release"

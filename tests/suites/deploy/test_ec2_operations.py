@@ -6,13 +6,10 @@ moto stands in for AWS, in this process. It has no machines, so `Faults` gives t
 from __future__ import annotations
 
 import base64
-import hashlib
 import json
 import os
 import shutil
-import subprocess
 import sys
-import tarfile
 import tomllib
 from collections.abc import Iterator
 from functools import cache
@@ -24,13 +21,13 @@ import pytest
 from botocore.client import BaseClient
 from botocore.exceptions import ClientError, EndpointConnectionError
 from click.testing import CliRunner, Result
+from dashboards_machine import DashboardsMachine
 from moto import mock_aws
 
 from deploy.aws import creation, credentials, dashboards, machines
 from deploy.aws.__main__ import main
 from deploy.aws.account import Account, NotReady
 from deploy.aws.cluster import read_cluster
-from deploy.aws.simulation import SimulatedMachine
 from rendezvous_raft.settings.node import NodeConfig
 from rendezvous_raft.tls.identity import identify
 
@@ -311,6 +308,14 @@ def test_the_files_of_a_watch_reach_the_monitor_and_no_key_is_in_the_bucket(aws:
     assert len(base64.b64decode(script)) < 15_000  # AWS allows 16 KB, also for a gateway
 
 
+def test_a_missing_file_of_a_watch_gets_one_warning(aws: Faults) -> None:
+    aws.write("watches.toml", watch("s", "postgres://db/s?sslrootcert=bundle.pem"))
+    aws.write("cluster.toml", TOP + IN_EU + MONITOR.replace("1", "2"))
+    assert aws.succeed("plan").count("watches.toml names bundle.pem, which is not copied") == 1
+    aws.write("bundle.pem", "authority")
+    assert "warning" not in aws.succeed("plan")
+
+
 def test_only_a_new_cluster_enforces_roles_by_itself(
     aws: Faults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -470,35 +475,12 @@ def test_the_dashboards_install_only_checked_files_and_listen_on_loopback(
     account = Account(read_cluster(aws.config))
     assert not credentials.secret_names(account, account.cluster.machines[-1])
 
-    for name, content in dashboards.files(account.cluster).items():
-        (tmp_path / "bucket" / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / "bucket" / name).write_bytes(content)
-    with tarfile.open(tmp_path / "archive", "w:gz") as archive:
-        link = tarfile.TarInfo("prometheus/promtool")
-        link.type, link.linkname = tarfile.SYMTYPE, str(promtool)
-        archive.addfile(link)
-    machine = SimulatedMachine(tmp_path / "machine", {})
-    (machine.directory / "etc/yum.repos.d").mkdir()
-    for name, text in {
-        "aws": f'for last; do :; done; cp -R {tmp_path}/bucket/. "$last"',
-        "curl": f'while [ "$1" != --output ]; do shift; done; cp {tmp_path}/archive "$2"',
-        "systemctl": "",
-    }.items():
-        (machine.directory / "programs" / name).write_text(f"#!/bin/sh\n{text}\n", "utf-8")
-        (machine.directory / "programs" / name).chmod(0o755)
-
-    def install() -> subprocess.CompletedProcess[str]:
-        script = creation.installation(account, account.cluster.machines[-1])
-        return machine.run(script.replace("\n", "\nset -- once\n", 1))
-
-    assert "archive: FAILED" in install().stderr
-    for key in ("prometheus_amd64", "prometheus_arm64"):
-        digest = hashlib.sha256((tmp_path / "archive").read_bytes()).hexdigest()
-        monkeypatch.setitem(dashboards.VERSIONS, key, digest)
-    done = install()
+    machine = DashboardsMachine(tmp_path, account, str(promtool))
+    assert "archive: FAILED" in machine.install().stderr
+    machine.trust_archive(monkeypatch)
+    done = machine.install()
     assert done.returncode == 0, done.stderr
-    etc = machine.directory / "etc"
-    files = {f.relative_to(etc).as_posix(): f.read_text() for f in etc.rglob("*") if f.is_file()}
+    files = machine.files()
     assert "listen-address=127.0.0.1:9090\n" in files["systemd/system/prometheus.service"]
     grafana = files["systemd/system/grafana-server.service.d/rendezvous.conf"]
     assert "HTTP_ADDR=127.0.0.1\n" in grafana
@@ -510,6 +492,43 @@ def test_the_dashboards_install_only_checked_files_and_listen_on_loopback(
     assert targets == {"eu-1": ["10.0.1.10:7601"], "eu-monitor-1": ["10.0.1.20:7601"]}
 
     (tmp_path / "bucket/prometheus/prometheus.yml").write_text("{}", encoding="utf-8")
-    done = install()
+    done = machine.install()
     assert done.returncode != 0
     assert "prometheus.yml: FAILED" in done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_a_failed_installation_of_the_dashboards_leaves_the_previous_one_running(
+    aws: Faults, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    aws.write("cluster.toml", TOP + IN_EU + '[dashboards]\nregion = "eu"\n')
+    machine = DashboardsMachine(tmp_path, Account(read_cluster(aws.config)), "/bin/true")
+    machine.trust_archive(monkeypatch)
+
+    def fail(**values: str) -> str:
+        with monkeypatch.context() as patch:
+            for name, value in values.items():
+                patch.setitem(dashboards.VERSIONS, name, value)
+            done = machine.install()
+        assert done.returncode != 0
+        return done.stderr
+
+    assert "changes are undone" in fail(prometheus_version="unready")
+    assert set(machine.files()) == {"package"}
+    assert machine.install().returncode == 0
+    working = machine.files()
+    assert working.keys() >= {"enabled", "running-9090", "running-3000"}
+    for values, reason in [
+        ({"prometheus_version": "unready"}, ":9090/-/ready is not ready"),
+        ({"grafana_version": "unready"}, ":3000/api/health is not ready"),
+        ({"prometheus_version": "unstartable"}, "changes are undone"),
+        ({"grafana_version": "unknown"}, "changes are undone"),
+    ]:
+        assert reason in fail(**values)
+        assert machine.files() == working
+
+    # A run that is killed cannot undo anything, so the next failure must go back past it.
+    fail(prometheus_version="unready-killed")
+    assert machine.files() != working
+    fail(grafana_version="unready")
+    assert machine.files() == working

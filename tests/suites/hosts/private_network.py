@@ -286,7 +286,7 @@ class Site:
 
     @staticmethod
     def _layer(directory, name):
-        """Makes the directories for a machine's disk, and returns that of its own files."""
+        """Makes the directories for a machine's disk, and returns the writable layer."""
         for part in ("root", "work"):
             (directory / part).mkdir(parents=True)
         hosts = f"127.0.0.1 localhost\n127.0.1.1 {name}\n"  # as Debian's installer writes it
