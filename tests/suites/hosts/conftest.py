@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from private_network import Site
+from private_network import LOG, Site
 from shop_cluster import Shop
 
 DIRECTORY = os.environ.get("HOSTS_DIRECTORY")
@@ -56,7 +56,9 @@ def pytest_itemcollected(item):
 def pytest_runtest_makereport(item):
     report = yield
     if report.failed and report.when != "teardown" and SITE in item.config.stash:
-        report.sections.append(("journals", item.config.stash[SITE].journals()))
+        journals = item.config.stash[SITE].journals()
+        report.sections.append(("journals", journals))
+        LOG.info("%s\n%s", report.longreprtext, journals)  # with log_cli, long before the summary
         item.config.stash[SHOP] = None
     return report
 

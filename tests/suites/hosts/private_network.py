@@ -42,6 +42,17 @@ COMMON_FILES = {
         "KexAlgorithms curve25519-sha256\n"
     ),
 }
+SHARED_PIP = """
+import sys
+from pathlib import Path
+
+shared, own = Path("/usr/local/lib/venv"), Path(sys.prefix)
+for package in shared.glob("lib/*/site-packages/*"):
+    (own / package.relative_to(shared)).symlink_to(package)
+(own / "bin/pip").write_text((shared / "bin/pip").read_text().replace(str(shared), str(own)))
+(own / "bin/pip").chmod(0o755)
+"""
+"""Stands in for `ensurepip`, which spends a third of each installation on the same pip."""
 UNWANTED_UNITS = ("redis", "podman", "prometheus", "apt-daily", "fstrim", "e2scrub", "dpkg")
 
 
@@ -241,6 +252,8 @@ class Site:
         here("chroot", root, "/bin/systemctl", "enable", "systemd-networkd")
         key = ("-q", "-t", "ed25519", "-N", "", "-C", "operator", "-f", "/etc/ssh/operator")
         here("chroot", root, "/usr/bin/ssh-keygen", *key)
+        here("chroot", root, "/usr/bin/python3", "-m", "venv", "/usr/local/lib/venv")
+        _write_files(root, {"usr/lib/python3.11/ensurepip/__main__.py": SHARED_PIP})
         here("umount", root)
 
     def _boot_operator(self):

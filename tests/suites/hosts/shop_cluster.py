@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from printed_commands import GUIDE
@@ -95,9 +96,8 @@ class Shop:
         self.operate("rendezvous cluster digest")
         for name in MEMBERS:
             assert not branches.keys() - self.requests(name), f"{name} has lost writes"
-        with self.client("eu-1") as client:
-            for branch in branches.values():
-                client.close_branch(branch, "us")
+        with self.client("eu-1") as client, ThreadPoolExecutor(32) as threads:
+            list(threads.map(lambda branch: client.close_branch(branch, "us"), branches.values()))
 
     def _start_redis(self):
         self.site.operator.run(
