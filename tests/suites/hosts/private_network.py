@@ -186,12 +186,15 @@ class Site:
         return host
 
     def remove(self, name):
-        """Switches a host off, and deletes its disk."""
+        """Switches a host off, and deletes its disk in the background."""
         host = self.hosts.pop(name)
         self.operator.run(f"""
             systemctl stop host-{name} || true
             umount --lazy {host.root}
-            rm -rf --one-file-system /site/hosts/{name} /run/systemd/nspawn/propagate/{name}
+            rm -rf --one-file-system /run/systemd/nspawn/propagate/{name}
+            removed=$(mktemp --directory /site/removed.XXXXXX)
+            mv /site/hosts/{name} "$removed"
+            systemd-run --quiet --collect rm -rf --one-file-system "$removed"
         """)
 
     def clear(self):

@@ -6,16 +6,16 @@ stands in for Amazon Linux, and `dnf` does nothing. No instance has or asks a me
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 import uuid
 
 import pytest
-from click.testing import CliRunner
 from printed_commands import Page
-from private_network import OPERATOR
+from private_network import LOG, OPERATOR, ROOT
 from support.waiting import until_sync
 
-from deploy.aws.__main__ import PATIENCE_S, main
 from deploy.aws.simulation import SimulatedAws, SimulatedMachine
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,9 @@ export AWS_EC2_METADATA_DISABLED=true
 export AWS_ACCESS_KEY_ID={AWS_ACCESS_KEY_ID} AWS_SECRET_ACCESS_KEY={AWS_SECRET_ACCESS_KEY}
 exec /usr/bin/aws --endpoint-url {AWS_ENDPOINT_URL} "$@"
 """
-LOG = "/var/log/cloud-init-output.log"
+EC2 = "import deploy.aws.__main__ as ec2; ec2.PATIENCE_S *= 5; ec2.main()"
+"""On AWS, each of the five machines has its own cores for its installation."""
+BOOT_LOG = "/var/log/cloud-init-output.log"
 REDIS = "10.0.1.200"
 """The address in deploy/aws/watches.toml."""
 
@@ -46,10 +48,10 @@ class Instance(SimulatedMachine):
             host.write("/usr/local/bin/aws", AWS.format(**self._environment), mode="755")
             host.write("/usr/local/bin/dnf", "#!/bin/sh\n", mode="755")
             host.write("/var/lib/cloud/data/instance-id", self._id)
-            host.write(LOG, "")
+            host.write(BOOT_LOG, "")
         finally:
             self._booted.set()
-        self.run(script, f">{LOG} 2>&1")
+        self.run(script, f">{BOOT_LOG} 2>&1")
 
     def run(self, script, output=""):
         self._booted.wait()
@@ -60,15 +62,13 @@ class Instance(SimulatedMachine):
 
     def terminate(self):
         self._booted.wait()
-        self.site.hosts[self._name].run(f"tail {LOG}", status=None)
+        self.site.hosts[self._name].run(f"tail {BOOT_LOG}", status=None)
         self.site.remove(self._name)
 
 
 @pytest.fixture
 def aws(site, monkeypatch):
     monkeypatch.setattr(Instance, "site", site)
-    # On AWS, each of the five machines has its own cores for its installation.
-    monkeypatch.setattr("deploy.aws.__main__.PATIENCE_S", 5 * PATIENCE_S)
     with SimulatedAws(address=OPERATOR, machine=Instance) as simulated:
         for name, value in simulated.environment.items():
             monkeypatch.setenv(name, value)
@@ -88,9 +88,11 @@ def config(site):
 
 def test_a_cluster_is_installed_updated_repaired_and_removed(site, aws, config):
     def ec2(*arguments):
-        result = CliRunner().invoke(main, [*arguments, "--config", str(config)])
-        assert result.exit_code == 0, f"{result.exception!r}\n{result.output[-3000:]}"
-        return result.output
+        command = [sys.executable, "-c", EC2, *arguments, "--config", config]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        LOG.info("scripts/ec2 %s\n%s", " ".join(arguments), done.stdout[-3000:])
+        assert done.returncode == 0, done.stderr
+        return done.stdout
 
     def on_node(address, script):
         (host,) = (host for host in site.hosts.values() if host.address == address)
