@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import os
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import aiohttp
@@ -53,17 +56,27 @@ async def test_the_guide_runs_with_curl(process):
     assert await metric(process, "grpc_server_handled_total", '"OK",grpc_method="WaitRequest"') == 2
 
 
-@pytest.mark.slow
+@pytest.fixture
+def schemathesis(tmp_path):
+    """Installs the fuzzer (MIT) apart, because it would load as a plugin of pytest."""
+    target, constraints = tmp_path / "fuzzer", GUIDE.parents[1] / "constraints.txt"
+    install = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "-c", constraints]
+    subprocess.run([*install, "--target", target, "schemathesis==4.32.5"], check=True)
+    return target
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not shutil.which("schemathesis"), reason="needs schemathesis on the PATH")
-async def test_schemathesis_finds_no_server_error(world, tmp_path, seed):
+async def test_schemathesis_finds_no_server_error(schemathesis, world, tmp_path, seed):
     node = await world.node(limits={"call_timeout_ms_max": 100, "wait_timeout_ms_max": 50})
     fuzzer = await asyncio.create_subprocess_exec(
-        *("schemathesis", "run", f"http://{node.http_address}/v1/openapi.json", f"--seed={seed}"),
+        schemathesis / "bin" / "schemathesis",
+        *("run", f"http://{node.http_address}/v1/openapi.json", f"--seed={seed}"),
+        f"--url=http://{node.http_address}",
         "--checks=not_a_server_error,response_schema_conformance,content_type_conformance",
         "--max-examples=50",
         cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(schemathesis)},
     )
     assert await fuzzer.wait() == 0
     assert await metric(node, "grpc_server_handled_total", '"OK"') > 50
