@@ -226,7 +226,7 @@ def _run(options: argparse.Namespace, seed: int) -> int:
         directory=directory,
         nodes=options.nodes,
         duration_s=options.duration,
-        repeat_with=f"python -m chaos run --scenario {shlex.quote(name)} --nodes {options.nodes} "
+        repeat_with=f"scripts/chaos --scenario {shlex.quote(name)} --nodes {options.nodes} "
         f"--duration {options.duration:g}s --seed {seed}",
     )
     started_s = time.monotonic()

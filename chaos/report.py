@@ -24,7 +24,7 @@ th, td { text-align: left; vertical-align: top; padding: .2em 1em .2em 0;
          border-bottom: 1px solid #dde1e6 }
 svg { display: block; width: 100% } svg text { font-size: 11px; fill: #4a5562 }
 .grid { stroke: #dde1e6 } .fault { fill: #d9822b } .void { fill: #fff; stroke: #6b7580 }
-.during { fill: #d9822b; opacity: .13 } .outage { fill: #b3261e; opacity: .3 }
+.during { fill: #d9822b; opacity: .13 } .outage { fill: #4a5562; opacity: .3 }
 .violation { fill: #b3261e } path { fill: none; stroke-width: 1.5 }
 .rate, .p50 { stroke: #1d5fb8 } .p99 { stroke: #7b3fa0; stroke-width: 1 }
 """
@@ -130,9 +130,10 @@ def _draw_timeline(body: Element, judged: Judgement, series: Sequence[Series]) -
     _add(
         body,
         "p",
-        "Orange: a fault. Hollow: a void fault. Red: a violation, or a window of more than "
-        f"{OUTAGE_S:g} s in which calls were made and none succeeded. "
-        "Blue: throughput and median. Purple: p99.",
+        "Orange: a fault. Hollow: a void fault, whose effect is not proved. Red: a violation. "
+        f"Grey: more than {OUTAGE_S:g} s in which calls were made and none succeeded. "
+        "Blue: throughput and median. Purple: p99. The load makes no API checks while its readers "
+        "wait for a node that is down, because they compare the answers of all nodes.",
     )
     seconds = max(1.0, judged.seconds, *judged.violated_s)
     rows = sorted({fault.kind for fault in judged.faults})

@@ -77,7 +77,8 @@ def _calls(events: Sequence[Event]) -> Iterator[tuple[str, float, float, bool]]:
             case history.Ended():
                 called_s = sent_s.pop((event.branch_id, event.region), event.at_s)
                 yield "API writes", called_s, event.at_s, event.outcome is Outcome.ACKNOWLEDGED
-            case history.Answer(deadline_s=None):
+            # A client with one node has no service while that node is down, whatever the others do.
+            case history.Answer(deadline_s=None) if len(event.nodes) > 1:
                 yield "API checks", event.called_s, event.ended_s, event.nothing_open is not None
             case history.Written():
                 acknowledged = event.outcome is Outcome.ACKNOWLEDGED

@@ -319,3 +319,9 @@ def test_text_of_the_run_stays_text_in_the_page(tmp_path):
     assert "script" not in tags
     assert {"svg", "rect", "path", "table"} <= set(tags)
     assert texts.count(text) >= 4
+
+
+@pytest.mark.parametrize(("nodes", "outages"), [(("n1",), []), (("n1", "n2"), [(1, 5)])])
+def test_only_a_client_with_a_choice_of_nodes_shows_an_outage(nodes, outages):
+    failed = replace(GOOD["wait"], nodes=nodes, called_s=1, deadline_s=None, nothing_open=None)
+    assert [span for one in timeline.measure([failed], 0, 10) for span in one.outages] == outages
