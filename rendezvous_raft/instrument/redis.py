@@ -559,8 +559,6 @@ class _Marking:
             self.write.rolled_back()
         if not self.trailer.is_sent:
             self._history.give_back(self._counter)
-        elif error is None and len(self._proofs) == 1 and self._guest.take_ok():
-            self._commit()  # The usual answer to a marker has arrived with that of its write.
         else:
             await self._end(error, partial(self._receive, self._guest))
 
