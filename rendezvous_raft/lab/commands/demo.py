@@ -45,8 +45,8 @@ waits on the Rendezvous node of its own region until the post has arrived. A few
 light load come before it, so that it shows a cluster that has settled.
 
 Half-way through the second run, the demo kills the leader's process with SIGKILL. The other nodes
-elect a new leader, and the load goes on. The demo then asks them for the registrations that the
-cluster has acknowledged, and counts each missing one as a lost write.
+elect a new leader, while the writer keeps posting. The demo then asks those nodes for the
+registrations that the cluster has acknowledged, and counts each missing one as a lost write.
 
 Everything runs on this machine, with emulated delays between regions: the nodes, the datastore, and
 a queue in place of a message broker.
