@@ -582,14 +582,11 @@ class _Marking:
             if not isinstance(failure, Exception):
                 raise
         else:
-            self._commit()
-
-    def _commit(self) -> None:
-        self.write.committed()
-        for rule, _ in self.write.markers:
-            self._counter.listed_in.add(Place.of(rule))
-        if self._identity or not self._guest.mode.is_occupied:
-            self._history.give_back(self._counter)
+            self.write.committed()
+            for rule, _ in self.write.markers:
+                self._counter.listed_in.add(Place.of(rule))
+            if self._identity or not self._guest.mode.is_occupied:
+                self._history.give_back(self._counter)
 
     async def _apart(self) -> None:
         """Writes the markers on a new connection, which takes no place in the pool."""

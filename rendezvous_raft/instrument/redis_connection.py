@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -72,12 +71,10 @@ class Guest:
     def __init__(self, connection: Any, mode: Mode = FRESH) -> None:
         self._connection = plain = _without_cache(connection)
         self.mode = mode
-        self.database, self.address, self.server = _names(
-            getattr(plain, "path", ""),
-            getattr(plain, "host", ""),
-            getattr(plain, "port", ""),
-            getattr(plain, "db", 0),
-        )
+        self.database = int(getattr(plain, "db", 0) or 0)
+        path, host, port = (getattr(plain, name, "") for name in ("path", "host", "port"))
+        self.address: str = path or f"{host}:{port}"
+        self.server = f"{self.address}/{self.database}"
         self.loss: BaseException | None = None
         """The error with which the connection broke during a command of ours."""
 
@@ -200,23 +197,12 @@ class Forerunner(_StandIn):
 
 def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
-    packed = b""
+    packed = bytearray()
     for command in commands:
-        packed += b"*%d\r\n%b" % (len(command), b"".join(map(_bulk_string, command)))
-    return packed
-
-
-@lru_cache(maxsize=1_024, typed=True)  # Most words recur: names, options and the keys of counters.
-def _bulk_string(word: object) -> bytes:
-    encoded = str(word).encode()
-    return b"$%d\r\n%b\r\n" % (len(encoded), encoded)
-
-
-@lru_cache(maxsize=1_024)
-def _names(path: str, host: str, port: object, db: Any) -> tuple[int, str, str]:
-    """Returns the database, the address and the server for the settings of a connection."""
-    database, address = int(db or 0), path or f"{host}:{port}"
-    return database, address, f"{address}/{database}"
+        packed += b"*%d\r\n" % len(command)
+        for word in (str(one).encode() for one in command):
+            packed += b"$%d\r\n%b\r\n" % (len(word), word)
+    return bytes(packed)
 
 
 def _protocol(connection: Any) -> object:
