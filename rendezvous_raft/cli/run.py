@@ -74,7 +74,7 @@ class Run(Command):
         if (self.observe or observations.is_on()) and shutil.which(program):
             environment |= fork_observed()
         try:
-            os.execvpe(program, list(self.command), environment)  # noqa: S606 - the user asks for it
+            os.execvpe(program, self.command, environment)  # noqa: S606 - the user asks for it
         except OSError as error:
             raise OperationFailed(
                 f"{program}: {error.strerror}",
