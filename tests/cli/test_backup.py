@@ -182,6 +182,17 @@ def test_recover_keeps_the_old_files(invoke: Invoke, directory: Path) -> None:
     assert files_in(Path(answer["old_files"])) == before
 
 
+@pytest.mark.parametrize("line", ["snapshot restore", "cluster recover", "server rejoin"])
+def test_a_subdirectory_of_the_operator_stays(invoke: Invoke, directory: Path, line: str) -> None:
+    restores = line == "snapshot restore"
+    if restores:
+        shutil.rmtree(directory)
+    shutil.copytree(GOLDEN, directory / "old")
+    outcome = invoke(command(directory, f"{line} {SNAPSHOT if restores else '--yes'}"))
+    assert outcome.exit_code == ExitCode.OK, outcome.stderr
+    assert files_in(directory / "old") == files_in(GOLDEN)
+
+
 def test_an_interrupted_recovery_is_completed(invoke: Invoke, directory: Path) -> None:
     invoke(command(directory, "cluster recover --yes"))
     (directory / "metadata").rename(directory / "metadata.next")  # the last step was missing

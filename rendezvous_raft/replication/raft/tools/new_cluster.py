@@ -295,7 +295,7 @@ def _replace_files(directory: Path, owner: Owner, files: FileLayer) -> NewCluste
     if WRITING_NAME in names:  # otherwise the snapshot already has its name
         if FILE_NAME in names:
             _move((FILE_NAME,), directory, kept, files)
-        old = [name for name in movable(names) if name not in (NEXT_NAME, WRITING_NAME)]
+        old = [name for name in movable(names, directory) if name not in (NEXT_NAME, WRITING_NAME)]
         _move(old, directory, kept, files)
         with closing(files.open(directory / WRITING_NAME)) as file:
             header, size = read_header(file, directory / WRITING_NAME), file.size()

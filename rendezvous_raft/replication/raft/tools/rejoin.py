@@ -80,7 +80,7 @@ def prepare_rejoin(
         birth = Birth(new_directory_number(rng or random.SystemRandom()), founding=False)
         metadata_file.write(Metadata(owner, birth=birth))
         # List the files after the write, which replaces a temporary file of a killed process.
-        moving = movable(layer.listdir(directory))
+        moving = movable(layer.listdir(directory), directory)
         if moving:
             layer.mkdir(kept)
         for name in moving:
@@ -91,8 +91,14 @@ def prepare_rejoin(
     return Rejoined(kept if moving or had_metadata else None, birth.incarnation)
 
 
-def movable(names: Iterable[str]) -> list[str]:
-    """Returns the names of the files that are moved aside: all except metadata and fixtures."""
+def movable(names: Iterable[str], directory: Path | None = None) -> list[str]:
+    """Returns the names of the files that are moved aside: all except metadata and fixtures.
+
+    The subdirectories of `directory` stay, too. A node reads none of them, and its user may not
+    move one that root has made.
+    """
+    if directory is not None:
+        names = [name for name in names if not (directory / name).is_dir()]
     kept = (KEPT_PREFIX, REPLACED_PREFIX)
     return [name for name in names if name not in _STAYING and not name.startswith(kept)]
 
