@@ -21,6 +21,7 @@ from pathlib import Path
 import grpc
 import pytest
 from click.testing import CliRunner
+from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.cli.app import app
@@ -125,7 +126,18 @@ class Site:
         )
 
     async def start(self, *names: str) -> None:
-        await asyncio.gather(*(self._processes[name].start() for name in names))
+        """Returns when the nodes accept calls, as `systemctl start` does."""
+        await asyncio.gather(*map(self._start, names))
+
+    async def _start(self, name: str) -> None:
+        process, log = self._processes[name], self.root / f"{name}.log"
+        await process.start()
+
+        def has_started() -> bool:
+            assert process.running, process.log_tail()
+            return f'"pid": {process.pid}, "event": "node_started"' in log.read_text("utf-8")
+
+        await until(has_started, f"the start of {name}", timeout_s=90)
 
     async def stop(self, *names: str, grace_s: float = 10.0) -> None:
         await asyncio.gather(*(self._processes[name].stop(grace_s=grace_s) for name in names))
