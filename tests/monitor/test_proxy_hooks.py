@@ -110,7 +110,7 @@ class Site:
 
     async def run(self, address, program, *arguments):
         if not shutil.which(program):
-            pytest.skip("needs traefik" if program == "traefik" else f"{program} is not installed")
+            pytest.skip(f"{program} is not installed")
         process = subprocess.Popen([program, *map(str, arguments)], stdin=subprocess.DEVNULL)
         self.stack.callback(process.wait)
         self.stack.callback(process.terminate)
