@@ -143,16 +143,7 @@ def plan_rules(
         "regions": list(dict.fromkeys(one.region for one in servers)),
         "servers": list(patterns) or _patterns([*servers, real] if real else servers),
     }
-    for one in (name, *fields["regions"]):  # as a cluster would, if the application gets one
-        if not 0 < len(one.encode(errors="replace")) <= NAME_BYTES_MAX or not one.isprintable():
-            raise ValueError(
-                f"each service and region must be 1 to {NAME_BYTES_MAX} bytes without control"
-                " characters"
-            )
-    try:
-        Rule(**fields)
-    except InvalidArgument as error:
-        raise ValueError(error.message) from None
+    _check_fields(fields)
     text = _RULE.format(kind=primary.kind, **{key: as_toml(one) for key, one in fields.items()})
     if fresh:
         text += _FRESH
@@ -183,6 +174,20 @@ def plan_rules(
             " also a cache or a broker; to leave those alone, list your hosts in its `servers`"
         )
     return Plan(service=name, addition=text, notes=tuple(notes))
+
+
+def _check_fields(fields: Mapping[str, Any]) -> None:
+    """Raises `ValueError` for a rule that an application, or its later cluster, would refuse."""
+    for one in (fields["service"], *fields["regions"]):
+        if not 0 < len(one.encode(errors="replace")) <= NAME_BYTES_MAX or not one.isprintable():
+            raise ValueError(
+                f"each service and region must be 1 to {NAME_BYTES_MAX} bytes without control"
+                " characters"
+            )
+    try:
+        Rule(**fields)
+    except InvalidArgument as error:
+        raise ValueError(error.message) from None
 
 
 def is_standalone(file: Path, *, default: bool) -> bool:

@@ -12,7 +12,6 @@ import inspect
 import select
 import socket
 import threading
-import time
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from importlib.util import find_spec
@@ -26,6 +25,7 @@ import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 from support.oracle_mysql import OracleMysqlStore
+from support.waiting import until_sync
 
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
@@ -155,11 +155,10 @@ class Servers:
         self._ticks += 1
         self._turn(self._link.heal)
         self.sql(f"INSERT INTO posts VALUES ('{self._ticks}', '')")
-        while not self.sql(f"SELECT 1 FROM posts WHERE id = '{self._ticks}'", region="us"):
-            time.sleep(0.001)
+        look = f"SELECT 1 FROM posts WHERE id = '{self._ticks}'"
+        until_sync(lambda: self.sql(look, region="us"), timeout_s=None)
         # The standby's confirmation shows whom it follows, also after the cut.
-        while not self.is_mysql and self.sql(UNCONFIRMED):
-            time.sleep(0.001)
+        until_sync(lambda: self.is_mysql or not self.sql(UNCONFIRMED), timeout_s=None)
         self._turn(self._link.cut)
 
     @contextmanager
