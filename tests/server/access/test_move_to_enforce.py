@@ -10,6 +10,7 @@ import sqlite3
 import sys
 from contextlib import AsyncExitStack, closing, suppress
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -17,7 +18,8 @@ from secured import DAY
 from support.waiting import until
 
 from rendezvous_raft import AsyncClient, PermissionDenied
-from rendezvous_raft.admin.diagnosis import Diagnosis, announced_names
+from rendezvous_raft.admin.diagnosis import Diagnosis, Route, announced_names
+from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import Selection
 from rendezvous_raft.monitor.probes.embedded import EmbeddedProbe
@@ -214,12 +216,19 @@ async def test_no_call_fails_on_the_way_from_off_to_enforce(secured, caplog):
 
 async def check_the_doctor(monitors_client, load, path):
     watch = WatchConfig(service="posts", region="eu", probe={"kind": "embedded", "path": path})
-    primary = SimpleNamespace(name="the file", write_marker=load.write_marker)
-    route = SimpleNamespace(
-        service="posts", regions=["eu"], tag="", watches=[watch], primary=primary, rule=None
+    route = Route(
+        service="posts", regions=["eu"], tag="", watches=[watch], kind="", primary=path, rule=None
     )
+    loop = asyncio.get_running_loop()
+
+    def write(branch_id):
+        asyncio.run_coroutine_threadsafe(load.write_marker("posts", branch_id, None), loop).result()
+        return [Finding("ok", "posts", "wrote a marker")]
+
+    trial = SimpleNamespace(write=write, delete=lambda _: [])  # a stand-in for a database's driver
     announced = await announced_names(monitors_client, [route], PATIENCE_S)
-    findings = await Diagnosis(route, monitors_client, announced, PATIENCE_S).run()
+    with patch("rendezvous_raft.admin.diagnosis.Trial", return_value=trial):
+        findings = await Diagnosis(route, monitors_client, announced, PATIENCE_S).run()
     assert {one.result for one in findings} == {"ok"}
     assert findings[-1].detail == "a monitor closed the branch"
 
