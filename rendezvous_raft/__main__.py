@@ -47,6 +47,7 @@ WITHOUT_EXTRAS = {
     "doctor": "for rules with `standalone = true`, it needs no further package",
 }
 """What works without an extra, by the command that has asked for one."""
+WITHOUT_CLICK = ("init", "doctor", "run")
 ON_FILES = {
     ("cluster", "create"),
     ("cluster", "recover"),
@@ -66,11 +67,11 @@ def main() -> None:
     if not command and {"-h", "--help", "--version"} & {*arguments} and not _has_click():
         from rendezvous_raft.cli.without_click import describe  # noqa: PLC0415
 
-        sys.exit(describe(arguments))
-    if command in {"run", "init", "doctor"} and not _has_click():
+        sys.exit(describe(WITHOUT_CLICK, arguments))
+    if command in WITHOUT_CLICK and not _has_click():
         from rendezvous_raft.cli import without_click  # noqa: PLC0415
 
-        if (status := getattr(without_click, command)(arguments)) is not None:
+        if (status := without_click.execute(command, arguments)) is not None:
             sys.exit(status)
     try:
         from rendezvous_raft.cli import app  # noqa: PLC0415 - needs an extra

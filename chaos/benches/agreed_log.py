@@ -39,7 +39,7 @@ from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION, decode_entry, encode_command
 from rendezvous_raft.replication.entries import encode_entry
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.parked_reports import ParkedReports
@@ -405,23 +405,16 @@ class LogReplicator:
         self, command: Command, *, deadline_s: float, may_delay: bool = False
     ) -> Applied:
         """See `Replicator.propose`."""
-        return await only_result(
-            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
-        )
+        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay).answer
 
     def submit(
-        self,
-        commands: Sequence[Command],
-        *,
-        deadline_s: float,
-        may_delay: bool = False,
-        parts: int = 1,
+        self, command: Command, *, deadline_s: float, may_delay: bool = False, parts: int = 1
     ) -> Submitted[Applied]:
         """See `Replicator.submit`."""
         if self._halted is not None:
             raise errors.NotReady(f"the node has halted: {self._halted}")
         return self._commits.submit(
-            commands, deadline_s, encode=encode_command, may_delay=may_delay, parts=parts
+            command, deadline_s, encode=encode_command, may_delay=may_delay, parts=parts
         )
 
     async def read_barrier(self, *, deadline_s: float) -> None:

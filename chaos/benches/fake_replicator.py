@@ -27,7 +27,6 @@ from rendezvous_raft.node.ports import (
 from rendezvous_raft.protocol.limits import NodeLimits, StateLimits
 from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.replication.codec import COMMAND_VERSION
-from rendezvous_raft.replication.group_commit import only_result
 from rendezvous_raft.types import NodeName, Region, RequestId, Revision, Role
 
 
@@ -36,14 +35,10 @@ class Proposal:
     """A command that this node proposed and that is not committed yet."""
 
     command: Command
-    answer: asyncio.Future[list[Applied | None]]
-    count: int = 1
-
-    def withdraw(self, place: int) -> None:
-        """Does nothing, because the command has been sent."""
+    answer: asyncio.Future[Applied]
 
     def reduce(self, command: Command) -> None:
-        """Does nothing, for the same reason."""
+        """Does nothing, because the command has been sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +94,7 @@ class FakeReplicator:
         self._clock = clock
         self._limits = limits
         self._machine = self._begin()
-        self._history: list[tuple[Command, asyncio.Future[list[Applied | None]] | None]] = []
+        self._history: list[tuple[Command, asyncio.Future[Applied] | None]] = []
         self._applied = 0
         self._listener: AppliedListener = lambda _batch: None
         self._state_replaced: Callable[[], None] = lambda: None
@@ -138,7 +133,7 @@ class FakeReplicator:
         self._listener(batch)
         for applied, (_, answer) in zip(batch, taken, strict=True):
             if answer is not None and not answer.done():
-                answer.set_result([applied])
+                answer.set_result(applied)
         self._notify()
 
     def catch_up_by_snapshot(self) -> None:
@@ -205,24 +200,13 @@ class FakeReplicator:
         self, command: Command, *, deadline_s: float, may_delay: bool = False
     ) -> Applied:
         """See `Replicator.propose`."""
-        return await only_result(
-            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
-        )
+        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay).answer
 
     def submit(
-        self,
-        commands: Sequence[Command],
-        *,
-        deadline_s: float,
-        may_delay: bool = False,
-        parts: int = 1,
+        self, command: Command, *, deadline_s: float, may_delay: bool = False, parts: int = 1
     ) -> Proposal:
-        """See `Replicator.submit`. Takes one command, so that a test decides about each.
-
-        A proposal stays in flight after its caller gave up.
-        """
+        """See `Replicator.submit`. A proposal stays in flight after its caller gave up."""
         del parts
-        command = commands[0]
         self.proposed.append(command)
         loop = asyncio.get_running_loop()
         proposal = Proposal(command, loop.create_future())

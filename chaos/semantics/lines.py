@@ -424,8 +424,6 @@ def told_event(event: e.Event) -> str:
         case e.BranchOpened():
             places = _told_places(event.regions, is_global=event.is_global)
             return f"{event.branch_id} opened {places}"
-        case e.RequestsOpened():
-            return f"{', '.join(one.branch_id for one in event.branches)} opened in new requests"
         case e.BranchClosed():
             places = _told_places(event.regions, is_global=event.is_global)
             return f"{event.branch_id} closed {places}"

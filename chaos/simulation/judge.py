@@ -8,7 +8,7 @@ them could have failed.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from chaos.simulation.electorate import Electorate, NodeRecord
@@ -21,7 +21,6 @@ from rendezvous_raft.core.commands import (
     RegisterMany,
     RegisterRequest,
 )
-from rendezvous_raft.core.events import RequestsOpened
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.protocol.membership import Membership
@@ -141,7 +140,7 @@ class Judge:
         machine = StateMachine()
         for index in range(2, last + 1):
             entry = self.log[index] = log[index]
-            entry.answers = [_frozen(machine.apply(command)) for command in entry.commands]
+            entry.answers = [machine.apply(command) for command in entry.commands]
             for command, answer in zip(entry.commands, entry.answers, strict=True):
                 self._commands[command.command_id] = None
                 self.revisions[answer.revision] = (command.command_id, answer)
@@ -446,7 +445,7 @@ class Judge:
             index > node.applied and all(map(self._is_empty, range(node.applied + 1, index))),
             f"{node.name} applies entry {index} after {node.applied}",
         )
-        node.applied, answers = index, list(map(_frozen, answers))
+        node.applied, answers = index, list(answers)
         entry = self.log.get(index)
         if entry is None:
             self.report("only committed entries are applied", f"{node.name} applies entry {index}")
@@ -540,17 +539,6 @@ class Judge:
             meaningful=before < floor,
         )
         self.floor = max(self.floor, found)
-
-
-def _frozen(answer: Applied) -> Applied:
-    """Returns an answer without objects of the state, which change and equal only themselves."""
-    events: list[Any] = [
-        [(one.request_id, one.branch_id, one.revision, one.sequence) for one in event.branches]
-        if isinstance(event, RequestsOpened)
-        else event
-        for event in answer.events
-    ]
-    return replace(answer, events=tuple(events))
 
 
 def _commands_in(payload: bytes) -> tuple[Command, ...]:

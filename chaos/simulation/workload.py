@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 
 from chaos.semantics.parts import parts
 from chaos.simulation.host import Host
@@ -227,22 +227,23 @@ class Clients:
             if isinstance(command, RegisterMany):
                 count = len(command.counts)
                 many = engine.submit(
-                    (command,), deadline_s=deadline_s, may_delay=may_delay, parts=count
+                    command, deadline_s=deadline_s, may_delay=may_delay, parts=count
                 )
                 many.reduce(command := batches.without(command, 0))
                 rest = batches.without(command, count - 1)
                 loop.call_later(self._rng.random() ** 4 * timeout_s, many.reduce, rest)
-                return cast("Applied", (await many.answer)[0])
+                return await many.answer
             unsent, late = (Barrier(CommandId(b"w%06d" % self.new_id())) for _ in range(2))
-            submitted = engine.submit(
-                (unsent, late, command), deadline_s=deadline_s, may_delay=may_delay
-            )
-            submitted.withdraw(0)
+            answers = [
+                engine.submit(one, deadline_s=deadline_s, may_delay=may_delay).answer
+                for one in (unsent, late, command)
+            ]
+            answers[0].cancel()
             self._judge.refuse(unsent)
             # By then it may be in the queue, in flight, or back from a leader that has resigned.
-            loop.call_later(self._rng.random() ** 4 * timeout_s, submitted.withdraw, 1)
-            _, _, applied = await submitted.answer
-            return cast("Applied", applied)
+            loop.call_later(self._rng.random() ** 4 * timeout_s, answers[1].cancel)
+            answers[1].add_done_callback(lambda done: done.cancelled() or done.exception())
+            return await answers[2]
 
         self._call(host, propose, timeout_s, lambda task: self._written(tried, home, host, task))
 

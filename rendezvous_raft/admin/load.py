@@ -15,7 +15,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -169,6 +169,20 @@ async def load_process(cls: type, **arguments: object) -> AsyncIterator[LoadProc
         with suppress(ProcessLookupError):
             process.kill()
         await process.communicate()
+
+
+@asynccontextmanager
+async def load_processes(
+    count: int, cls: type, **given: object
+) -> AsyncIterator[list[LoadProcess]]:
+    """Runs `load_process` so many times."""
+    async with AsyncExitStack() as stack:
+        yield [await stack.enter_async_context(load_process(cls, **given)) for _ in range(count)]
+
+
+async def together(loads: Iterable[LoadProcess], method: str, **arguments: object) -> Tally:
+    """Calls a method in all processes at once, and adds up their tallies."""
+    return Tally.merge(await asyncio.gather(*(load.call(method, **arguments) for load in loads)))
 
 
 async def _serve(cls: type, arguments: dict[str, object]) -> None:

@@ -12,7 +12,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 import click
+from click.core import ParameterSource
 
+from rendezvous_raft.cli.declaration import Command
 from rendezvous_raft.cli.flags import accept_spellings, variables_of
 from rendezvous_raft.cli.output import Table
 from rendezvous_raft.cli.session import (
@@ -20,7 +22,9 @@ from rendezvous_raft.cli.session import (
     ExitCode,
     Session,
     examples,
+    for_click,
     output_options,
+    reported,
     session_of,
     shared_options,
 )
@@ -34,7 +38,7 @@ class LazyCommand:
 
     name: str
     target: str
-    """`module:attribute` of the click command, inside this package."""
+    """`module:attribute` of the click command or the `Command`, inside this package."""
     section: str
     """Heading in the list of commands."""
     summary: str
@@ -51,19 +55,19 @@ _OTHER = "Other"
 COMMANDS = (
     LazyCommand(
         "init",
-        "rendezvous_raft.cli.init:init",
+        "rendezvous_raft.cli.init:Init",
         _PROTECT,
         "Write the settings for your database and its replicas.",
     ),
     LazyCommand(
         "run",
-        "rendezvous_raft.cli.run:run",
+        "rendezvous_raft.cli.run:Run",
         _PROTECT,
         "Run an application whose writes are tracked, and whose reads wait.",
     ),
     LazyCommand(
         "doctor",
-        "rendezvous_raft.cli.doctor:doctor",
+        "rendezvous_raft.cli.doctor:Doctor",
         _PROTECT,
         "Try the path of a write, and name what is missing.",
     ),
@@ -211,6 +215,8 @@ class LazyGroup(click.Group):
             return super().get_command(ctx, cmd_name)
         module, _, attribute = lazy.target.partition(":")
         command = getattr(importlib.import_module(module), attribute)
+        if isinstance(command, type):
+            command = _click_command(cmd_name, command)
         if not isinstance(command, click.Command):
             raise TypeError(f"{lazy.target} is not a command")
         accept_spellings(command)
@@ -253,6 +259,24 @@ class LazyGroup(click.Group):
         for section, rows in sections.items():
             with formatter.section(section):
                 formatter.write_dl(rows)
+
+
+def _click_command(name: str, kind: type[Command]) -> click.Command:
+    """Translates a command that also works without click."""
+
+    def execute(**values: object) -> None:
+        ctx, default = click.get_current_context(), ParameterSource.DEFAULT
+        given = frozenset(one for one in values if ctx.get_parameter_source(one) is not default)
+        with reported(session := session_of(ctx)):
+            ctx.exit(kind(given, **values).execute(session))
+
+    function, settings = shared_options(execute), {}
+    for field, declared in reversed(kind.parameters().items()):
+        function = for_click(field, declared)(function)
+        if declared.kind == "rest":
+            settings = {"ignore_unknown_options": True, "allow_interspersed_args": False}
+    build = click.command(name, help=kind.__doc__, epilog=kind.epilog, context_settings=settings)
+    return build(function)
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from rendezvous_raft.cli.declaration import items_of
 from rendezvous_raft.settings import inputs
 
 
@@ -35,20 +36,13 @@ def variables_of(command: click.Command, prefix: str) -> Iterator[str]:
 def _cast(param: click.Parameter, ctx: click.Context, value: Any) -> Any:
     try:
         if param.multiple and isinstance(value, list | tuple):
-            value = tuple(_respell(param, item) for text in value for item in _items(param, text))
+            items = (item for text in value for item in items_of(text, param.metavar))
+            value = tuple(_respell(param, item) for item in items)
         else:
             value = _respell(param, value)
     except ValueError as error:
         raise click.BadParameter(str(error), ctx, param) from None
     return type(param).type_cast_value(param, ctx, value)
-
-
-def _items(param: click.Parameter, value: Any) -> list[Any]:
-    """Splits `--region eu,us`. In `NAME=VALUE`, a comma belongs to the value."""
-    if not isinstance(value, str) or "=" in (param.metavar or ""):
-        return [value]
-    is_list = "," in value or value.count("://") > 1 or inputs.is_quoted_list(value)
-    return (inputs.parse_list(value) if is_list else []) or [value]
 
 
 def _respell(param: click.Parameter, value: Any) -> Any:

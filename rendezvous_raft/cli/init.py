@@ -3,74 +3,16 @@
 
 from __future__ import annotations
 
-import click
+from dataclasses import dataclass
 
 from rendezvous_raft.admin.standalone import set_up
+from rendezvous_raft.cli.declaration import Command, parameter
 from rendezvous_raft.cli.output import Table
-from rendezvous_raft.cli.session import (
-    examples,
-    reported,
-    session_of,
-    shared_options,
-)
+from rendezvous_raft.cli.session import ExitCode, Session, examples
 
 
-@click.command(
-    epilog=examples(
-        "rendezvous init --standalone --apply-schema postgresql://app@db/shop",
-        "rendezvous init postgresql://app@db/shop postgresql://app@replica/shop --apply-schema",
-        "rendezvous init eu=redis://10.0.1.21 us=redis://10.0.2.21 --service sessions",
-        more="Run it once for each database. It adds to files that exist, and replaces nothing.",
-    )
-)
-@click.argument("primary", metavar="[REGION=]PRIMARY_URL")
-@click.argument("replicas", nargs=-1, metavar="[[REGION=]REPLICA_URL...]")
-@click.option(
-    "--standalone",
-    is_flag=True,
-    help="Use no cluster, and write only the rules. The URL of the primary is enough.",
-)
-@click.option("--service", metavar="NAME", help="Name of the service.  [default: the database's]")
-@click.option(
-    "--server",
-    "patterns",
-    multiple=True,
-    metavar="HOST:PORT/DATABASE",
-    help="The servers as the application addresses them, with * and ?. Repeatable.  [default: any"
-    " server with a database of this name; for Redis with replicas, the URLs]",
-)
-@click.option(
-    "--apply-schema",
-    is_flag=True,
-    help="Also create the table or index of the markers on the primary. Without this, the command"
-    " connects to nothing.",
-)
-@click.option(
-    "--fresh",
-    is_flag=True,
-    help="Let each request see all that was committed before it began, whoever wrote it. That costs"
-    " a round trip to the primary.",
-)
-@click.option(
-    "--cookie",
-    is_flag=True,
-    expose_value=False,
-    help="Has no effect: new rules turn on the browser cookie.",
-)
-@shared_options
-@click.pass_context
-def init(
-    ctx: click.Context,
-    /,
-    *,
-    primary: str,
-    replicas: tuple[str, ...],
-    service: str | None,
-    patterns: tuple[str, ...],
-    apply_schema: bool,
-    standalone: bool,
-    fresh: bool,
-) -> None:
+@dataclass(frozen=True)
+class Init(Command):
     """Write the rules for a database and its replicas, and the settings of their monitors.
 
     The database is PostgreSQL, MySQL, MariaDB, Redis or MongoDB. For a cluster, give every replica
@@ -80,25 +22,69 @@ def init(
     The files are rendezvous-rules.toml and, unless with --standalone, rendezvous-monitor.toml, in
     the current directory.
     """
-    session = session_of(ctx)
-    if not standalone and not replicas:
-        raise click.UsageError("a cluster needs each REPLICA_URL; to use none, add --standalone")
-    urls = (primary, *replicas)
-    with reported(session):
-        if standalone:
-            done = set_up(
-                urls, service=service, patterns=patterns, apply_schema=apply_schema, fresh=fresh
-            )
+
+    epilog = examples(
+        "rendezvous init --standalone --apply-schema postgresql://app@db/shop",
+        "rendezvous init postgresql://app@db/shop postgresql://app@replica/shop --apply-schema",
+        "rendezvous init eu=redis://10.0.1.21 us=redis://10.0.2.21 --service sessions",
+        more="Run it once for each database. It adds to files that exist, and replaces nothing.",
+    )
+    primary: str = parameter(metavar="[REGION=]PRIMARY_URL")
+    replicas: tuple[str, ...] = parameter(metavar="[[REGION=]REPLICA_URL...]", repeats=True)
+    standalone: bool = parameter(
+        "--standalone",
+        "Use no cluster, and write only the rules. The URL of the primary is enough.",
+        kind="switch",
+    )
+    service: str | None = parameter(
+        "--service", "Name of the service.  [default: the database's]", "NAME"
+    )
+    patterns: tuple[str, ...] = parameter(
+        "--server",
+        "The servers as the application addresses them, with * and ?. Repeatable.  [default: any"
+        " server with a database of this name; for Redis with replicas, the URLs]",
+        "HOST:PORT/DATABASE",
+        repeats=True,
+    )
+    apply_schema: bool = parameter(
+        "--apply-schema",
+        "Also create the table or index of the markers on the primary. Without this, the command"
+        " connects to nothing.",
+        kind="switch",
+    )
+    fresh: bool = parameter(
+        "--fresh",
+        "Let each request see all that was committed before it began, whoever wrote it. That costs"
+        " a round trip to the primary.",
+        kind="switch",
+    )
+    cookie: bool = parameter(
+        "--cookie", "Has no effect: new rules turn on the browser cookie.", kind="switch"
+    )
+
+    def uses_cluster(self) -> bool:
+        """See `Command.uses_cluster`."""
+        return not self.standalone
+
+    def execute(self, session: Session) -> int:
+        """Writes the files, and prints what has changed."""
+        urls = (self.primary, *self.replicas)
+        switches = {"apply_schema": self.apply_schema, "fresh": self.fresh}
+        if self.standalone:
+            done = set_up(urls, service=self.service, patterns=self.patterns, **switches)
         else:
+            from click import UsageError
+
+            if not self.replicas:
+                raise UsageError("a cluster needs each REPLICA_URL; to use none, add --standalone")
             from rendezvous_raft.admin.monitors import set_up_cluster
             from rendezvous_raft.cli.monitor import usable_settings
 
             with usable_settings(session):
-                done = set_up_cluster(
-                    session, urls, service, patterns, apply_schema=apply_schema, fresh=fresh
-                )
-    rows = tuple(done.changes.items())
-    text = [f"{name}: {change}" for name, change in rows]
-    session.print_answer(done.changes, Table(("file", "change"), rows), text=text)
-    for note in done.notes:
-        session.note(note)
+                done = set_up_cluster(session, urls, self.service, self.patterns, **switches)
+        rows = tuple(done.changes.items())
+        text = [f"{name}: {change}" for name, change in rows]
+        session.print_answer(done.changes, Table(("file", "change"), rows), text=text)
+        for note in done.notes:
+            session.note(note)
+        return ExitCode.OK

@@ -12,9 +12,21 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from typing import TextIO
 
-import click
-
 from rendezvous_raft.admin.json_values import to_json
+
+try:
+    from click import echo as echo  # noqa: PLC0414 - for `session.py` too
+    from click import style as style  # noqa: PLC0414
+except ImportError:  # see `declaration.py`
+
+    def echo(text: str, *, err: bool = False, **_: object) -> None:  # type: ignore[misc]
+        """Prints a line on standard output or standard error."""
+        print(text, file=sys.stderr if err else sys.stdout, flush=True)
+
+    def style(text: str, **_: object) -> str:  # type: ignore[misc]
+        """Returns the text without any style."""
+        return text
+
 
 COLUMNS = 80
 """Longest line of text for people, unless a single name is longer."""
@@ -35,6 +47,9 @@ class OutputFormat(enum.Enum):
     """One JSON value per line."""
     PLAIN = "plain"
     """Tab-separated columns."""
+
+
+FORMATS = [form.value for form in OutputFormat]
 
 
 def default_format(stream: TextIO | None = None) -> OutputFormat:
@@ -82,7 +97,7 @@ def print_answer(
     """
     match form:
         case OutputFormat.JSON:
-            click.echo(json.dumps(to_json(answer), indent=2, ensure_ascii=False))
+            echo(json.dumps(to_json(answer), indent=2, ensure_ascii=False))
         case OutputFormat.JSONL:
             for line in [answer] if lines is None else lines:
                 print_json_line(line)
@@ -100,17 +115,17 @@ def print_answer(
 def print_text(lines: Iterable[str], *, color: bool | None, err: bool = False) -> None:
     """Prints lines for people. Styles are removed if the output is not a terminal."""
     for line in lines:
-        click.echo(line.rstrip(), color=color, err=err)
+        echo(line.rstrip(), color=color, err=err)
 
 
 def print_json_line(value: object, *, err: bool = False) -> None:
     """Prints one value as one line of JSON, and flushes so that a pipe gets it at once."""
-    click.echo(json.dumps(to_json(value), ensure_ascii=False), err=err)
+    echo(json.dumps(to_json(value), ensure_ascii=False), err=err)
 
 
 def print_columns(cells: Iterable[str]) -> None:
     """Prints one tab-separated row. An empty cell is `-`."""
-    click.echo("\t".join(_one_line(cell) or "-" for cell in cells))
+    echo("\t".join(_one_line(cell) or "-" for cell in cells))
 
 
 def table_lines(table: Table) -> list[str]:
@@ -121,7 +136,7 @@ def table_lines(table: Table) -> list[str]:
     """
     from rich.cells import cell_len  # noqa: PLC0415 - only tables need it
 
-    title = [click.style(table.title, bold=True)] if table.title else []
+    title = [style(table.title, bold=True)] if table.title else []
     if table.headings[1:] == ("",):
         return [*title, *_pair_lines(table.rows)]
     rows = [table.headings, *(tuple(map(_one_line, row)) for row in table.rows)]
@@ -134,7 +149,7 @@ def table_lines(table: Table) -> list[str]:
             ).rstrip()
             for row in rows
         )
-        return [*title, click.style(headings, bold=True), *others]
+        return [*title, style(headings, bold=True), *others]
     records = [_pair_lines(zip(table.headings, row, strict=True)) for row in table.rows]
     return [*title, *(line for record in records for line in ("", *record))][not title :]
 
@@ -161,7 +176,7 @@ def _pair_lines(pairs: Iterable[Sequence[str]]) -> list[str]:
     lines: list[str] = []
     for name, value in known:
         first, *others = wrapped(value, indent)
-        lines += [click.style(name, bold=True) + first[len(name) :], *others]
+        lines += [style(name, bold=True) + first[len(name) :], *others]
     return lines
 
 

@@ -2,47 +2,27 @@
 
 from __future__ import annotations
 
-import dataclasses
+import os
+import shutil
+from dataclasses import asdict, dataclass
+from importlib.util import find_spec
 from pathlib import Path
+from typing import NoReturn
 
-import click
+from rendezvous_raft.admin.failures import Cause, OperationFailed
+from rendezvous_raft.cli.declaration import Command, parameter
+from rendezvous_raft.cli.observe import fork_observed
+from rendezvous_raft.cli.session import Session, examples
+from rendezvous_raft.errors import InvalidArgument
+from rendezvous_raft.instrument.automatic import RULES_FILE, RULES_VARIABLE, load_rules
+from rendezvous_raft.tracking import observations
 
-from rendezvous_raft.cli.launch import OBSERVE, NotStarted, launch
-from rendezvous_raft.cli.session import ExitCode, examples, fail, session_of, shared_options
+STARTUP = "rendezvous_raft.instrument.startup.sitecustomize"
+"""The module that instruments each Python process of the application."""
 
 
-@click.command(
-    context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
-    epilog=examples(
-        "rendezvous run python app.py",
-        "rendezvous run --observe gunicorn app:app",
-        "rendezvous run --rules rules.toml --region eu gunicorn app:app",
-    ),
-)
-@click.option(
-    "--rules",
-    type=click.Path(dir_okay=False, path_type=Path),
-    envvar="RENDEZVOUS_AUTO_RULES",
-    default=Path("rendezvous-rules.toml"),
-    show_default=True,
-    help="File that says which data belongs to which service (TOML).",
-)
-@click.option(
-    "--region", envvar="RENDEZVOUS_REGION", metavar="NAME", help="Region of the application."
-)
-@click.option("--observe", is_flag=True, help=f"{OBSERVE.capitalize()}.")
-@shared_options
-@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.pass_context
-def run(
-    ctx: click.Context,
-    /,
-    *,
-    rules: Path,
-    region: str | None,
-    observe: bool,
-    command: tuple[str, ...],
-) -> None:
+@dataclass(frozen=True)
+class Run(Command):
     """Run an application that needs no code for its writes and reads.
 
     Within a request, a write to data of the rules gets a marker, and a read of such data uses a
@@ -50,11 +30,61 @@ def run(
     services, whose calls and messages carry them, or start here: see `start_requests` in
     docs/instrumentation.md. With `standalone = true` in the rules, no node is needed.
     """
-    session = session_of(ctx)
-    settings = {"endpoints": session.endpoints, "region": region, **dataclasses.asdict(session.tls)}
-    try:
-        launch(command, rules, settings, observe=observe)
-    except NotStarted as error:
-        raise fail(
-            session, str(error), next_step=error.next_step, exit_code=ExitCode.USAGE
-        ) from None
+
+    epilog = examples(
+        "rendezvous run python app.py",
+        "rendezvous run --observe gunicorn app:app",
+        "rendezvous run --rules rules.toml --region eu gunicorn app:app",
+    )
+    rules: Path = parameter(  # noqa: RUF009 - it returns a field
+        "--rules",
+        f"File that says which data belongs to which service (TOML).  [default: {RULES_FILE}]",
+        kind="file",
+        default=Path(RULES_FILE),
+        variable=RULES_VARIABLE,
+    )
+    region: str | None = parameter(
+        "--region", "Region of the application.", "NAME", variable="RENDEZVOUS_REGION"
+    )
+    observe: bool = parameter(
+        "--observe",
+        "Only count and log the stale reads, without delaying them, and print a summary at exit.",
+        kind="switch",
+    )
+    command: tuple[str, ...] = parameter(metavar="COMMAND...", kind="rest", repeats=True)
+
+    def execute(self, session: Session) -> NoReturn:
+        """Replaces this process by the application. To observe, it replaces a child instead."""
+        try:
+            load_rules(self.rules)
+        except InvalidArgument as error:
+            new = "run `rendezvous init --standalone --apply-schema PRIMARY_URL`, or give --rules"
+            next_step = "correct the file" if os.path.lexists(self.rules) else new
+            raise OperationFailed(error.message, next_step=next_step, cause=Cause.USAGE) from None
+        settings = {"endpoints": session.endpoints, "region": self.region, **asdict(session.tls)}
+        environment = {
+            **os.environ,
+            **{f"RENDEZVOUS_{name.upper()}": value for name, value in settings.items() if value},
+            "RENDEZVOUS_AUTO": "1",
+            RULES_VARIABLE: str(self.rules.absolute()),
+            "PYTHONPATH": os.pathsep.join(filter(None, [_startup(), os.environ.get("PYTHONPATH")])),
+        }
+        program = self.command[0]
+        # For a command that cannot be run, there is an error and no summary.
+        if (self.observe or observations.is_on()) and shutil.which(program):
+            environment |= fork_observed()
+        try:
+            os.execvpe(program, self.command, environment)  # noqa: S606 - the user asks for it
+        except OSError as error:
+            raise OperationFailed(
+                f"{program}: {error.strerror}",
+                next_step="check the command after the options",
+                cause=Cause.USAGE,
+            ) from None
+
+
+def _startup() -> str:
+    spec = find_spec(STARTUP)
+    assert spec is not None  # noqa: S101 - for the type checker
+    assert spec.origin is not None  # noqa: S101
+    return str(Path(spec.origin).parent)

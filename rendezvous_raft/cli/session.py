@@ -2,6 +2,8 @@
 
 The shared options can stand before or after the command: `rendezvous -o json cluster status` and
 `rendezvous cluster status -o json` do the same.
+
+`Session`, `examples` and the functions that print also work without click. See `declaration.py`.
 """
 
 from __future__ import annotations
@@ -13,24 +15,29 @@ import os
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, TypeVar
-
-import click
-from click.core import ParameterSource
 
 from rendezvous_raft import errors
 from rendezvous_raft.admin.failures import OperationFailed, in_plain_words
-from rendezvous_raft.admin.target import DEFAULT_ENDPOINTS, Target
+from rendezvous_raft.admin.target import Target
+from rendezvous_raft.cli.declaration import CONNECTION_OPTIONS, OUTPUT_OPTIONS, Parameter
 from rendezvous_raft.cli.output import (
+    FORMATS,
     OutputFormat,
     Table,
     default_format,
+    echo,
     print_answer,
+    style,
     wrapped,
 )
 from rendezvous_raft.settings.inputs import parse_list
 from rendezvous_raft.settings.urls import hide_passwords
+
+with suppress(ImportError):
+    import click
 
 ARGUMENTS = "rendezvous_raft.cli.arguments"
 """Key in `Context.meta` of the arguments of this command line."""
@@ -82,6 +89,17 @@ class Session(Target):
         """False for no colors (--no-color, `NO_COLOR`), None to decide by the terminal."""
         return False if self.no_color or os.environ.get("NO_COLOR") else None
 
+    def with_option(self, field: str, value: Any) -> Session:
+        """Returns a copy with the value of a shared option. Raises `ValueError` for a wrong one."""
+        match field:
+            case "endpoints":
+                value = _endpoints(value)
+            case "output":
+                value = OutputFormat(value)
+            case "tls_ca" | "tls_cert" | "tls_key":
+                field, value = "tls", dataclasses.replace(self.tls, **{field: value})
+        return dataclasses.replace(self, **{field: value})
+
     def print_answer(
         self,
         answer: object,
@@ -117,93 +135,64 @@ def session_of(ctx: click.Context) -> Session:
 
 def shared_options(command: _F) -> _F:
     """Adds all shared options to a command. Their values override those given to `rendezvous`."""
-    command = output_options(command)
-    for field, text in reversed(_TLS_OPTIONS):
-        command = _shared_option(field, metavar="FILE", help=text)(command)
-    return _shared_option(
-        "endpoints",
-        metavar="HOST:PORT,…",
-        help=f"Nodes to connect to, nearest first.  [default: {DEFAULT_ENDPOINTS}]",
-    )(command)
-
-
-_TLS_OPTIONS = (
-    ("tls_ca", "Connect with TLS and trust these authorities (PEM)."),
-    ("tls_cert", "Client certificate (PEM). Needs --tls-key."),
-    ("tls_key", "Private key of the client certificate (PEM)."),
-)
+    return _with_stored(CONNECTION_OPTIONS, output_options(command))
 
 
 def output_options(command: _F) -> _F:
     """Adds only the output options, for commands that do not connect to a cluster."""
-    command = _shared_option(
-        "no_color",
-        is_flag=True,
-        default=None,
-        help="Print no colors. The variable NO_COLOR does the same.",
-    )(command)
-    command = _shared_option(
-        "quiet",
-        is_flag=True,
-        default=None,
-        help="Print no progress and no hints on standard error.",
-    )(command)
-    return _shared_option(
-        "output",
-        "-o",
-        type=click.Choice([form.value for form in OutputFormat]),
-        help="Output format.  [default: table on a terminal, plain columns in a pipe]",
-    )(command)
+    return _with_stored(OUTPUT_OPTIONS, command)
 
 
-def _shared_option(field: str, *names: str, **attributes: Any) -> Callable[[_F], _F]:
-    """Returns an option that the session stores. Its variable is the same for all commands."""
-    return click.option(
-        *names,
-        f"--{field.replace('_', '-')}",
-        envvar=f"RENDEZVOUS_{field.upper()}",
-        expose_value=False,
-        callback=_store(field),
-        **attributes,
-    )
+def for_click(name: str, declared: Parameter, **more: Any) -> Callable[[_F], _F]:
+    """Returns click's decorator for a declared option or argument."""
+    more["metavar"] = declared.metavar
+    if declared.default is not None:
+        more["default"] = declared.default
+    match declared.kind:
+        case "switch":
+            more["is_flag"] = True
+        case "file":
+            more["type"] = click.Path(dir_okay=False, path_type=Path)
+        case "format":
+            more["type"] = click.Choice(FORMATS)
+        case "rest":
+            more |= {"type": click.UNPROCESSED, "required": True}
+        case "duration":
+            from rendezvous_raft.cli.options import DURATION  # noqa: PLC0415 - needs click
+
+            more["type"] = DURATION
+    if not declared.flags:
+        return click.argument(name, nargs=-1 if declared.repeats else 1, **more)
+    more |= {"help": declared.help, "envvar": declared.variable, "multiple": declared.repeats}
+    return click.option(*declared.flags.split(), name, **more)
 
 
-def _store(field: str) -> Callable[[click.Context, click.Parameter, object], None]:
-    """Returns an option callback that stores the value in the session."""
+def _with_stored(options: dict[str, Parameter], command: _F) -> _F:
+    for name, one in reversed(options.items()):
+        command = for_click(name, one, default=None, expose_value=False, callback=_store)(command)
+    return command
 
-    def store(ctx: click.Context, param: click.Parameter, value: object) -> None:
-        session = ctx.obj if isinstance(ctx.obj, Session) else Session()
-        is_flag = ctx.get_parameter_source(str(param.name)) is ParameterSource.COMMANDLINE
-        # The variable is read again for the command itself. A flag before the command wins over it.
-        if value is None or (field in session.flags and not is_flag):
-            return
-        if is_flag:
-            session = dataclasses.replace(session, flags=session.flags | {field})
-        match field:
-            case "endpoints":
-                ctx.obj = dataclasses.replace(session, endpoints=_endpoints(str(value)))
-            case "output":
-                ctx.obj = dataclasses.replace(session, output=OutputFormat(value))
-            case "tls_ca" | "tls_cert" | "tls_key":
-                tls = dataclasses.replace(session.tls, **{field: str(value)})
-                ctx.obj = dataclasses.replace(session, tls=tls)
-            case "quiet":
-                ctx.obj = dataclasses.replace(session, quiet=bool(value))
-            case _:
-                ctx.obj = dataclasses.replace(session, no_color=bool(value))
 
-    return store
+def _store(ctx: click.Context, param: click.Parameter, value: object) -> None:
+    """Stores the value of a shared option in the session."""
+    session, field = ctx.obj if isinstance(ctx.obj, Session) else Session(), str(param.name)
+    is_flag = ctx.get_parameter_source(field) is click.core.ParameterSource.COMMANDLINE
+    # The variable is read again for the command itself. A flag before the command wins over it.
+    if value is None or (field in session.flags and not is_flag):
+        return
+    if is_flag:
+        session = dataclasses.replace(session, flags=session.flags | {field})
+    try:
+        ctx.obj = session.with_option(field, value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def _endpoints(text: str) -> str:
-    try:
-        endpoints = parse_list(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-    if not endpoints:
-        raise click.BadParameter("give at least one HOST:PORT")
+    if not (endpoints := parse_list(text)):
+        raise ValueError("give at least one HOST:PORT")
     if hide_passwords(text) != text:
-        raise click.BadParameter("give HOST:PORT of Rendezvous nodes, not the URL of a datastore")
+        raise ValueError("give HOST:PORT of Rendezvous nodes, not the URL of a datastore")
     return ",".join(endpoints)
 
 
@@ -251,13 +240,15 @@ def reported(session: Session) -> Iterator[None]:
     try:
         yield
     except OperationFailed as error:
-        raise fail(
-            session,
-            str(error),
-            next_step=error.next_step,
-            effect=error.effect,
-            exit_code=ExitCode[error.cause.name],
-        ) from None
+        raise click.exceptions.Exit(print_failure(session, error)) from None
+
+
+def print_failure(session: Session, error: OperationFailed) -> int:
+    """Prints why an operation has failed, and returns the exit status for the cause."""
+    print_error(
+        session, code="failed", message=str(error), effect=error.effect, next_step=error.next_step
+    )
+    return int(ExitCode[error.cause.name])
 
 
 def same_command(ctx: click.Context, **ids: str | None) -> str:
@@ -322,9 +313,9 @@ def print_error(
             "next": next_step,
             "details": details or {},
         }
-        click.echo(json.dumps({"error": error}, ensure_ascii=False), err=True)
+        echo(json.dumps({"error": error}, ensure_ascii=False), err=True)
         return
-    _print_message(click.style("error: ", fg="red"), message, color=session.color)
+    _print_message("error: ", message, color=session.color)
     _print_message("effect: ", effect)
     _print_message("next: ", next_step)
 
@@ -336,10 +327,10 @@ def _print_message(label: str, text: str, *, color: bool | None = None) -> None:
     """
     first, *others = text.split("\n")
     if sys.stderr.isatty() and not first.startswith(" "):
-        bare = click.unstyle(label)
-        lines = wrapped(first, first_indent=" " * len(bare)) or [""]
-        first = "\n".join([lines[0][len(bare) :], *lines[1:]])
-    click.echo("\n".join([label + first, *others]), err=True, color=color)
+        lines = wrapped(first, first_indent=" " * len(label)) or [""]
+        first = "\n".join([lines[0][len(label) :], *lines[1:]])
+    shown = style(label, fg="red") if label == "error: " else label
+    echo("\n".join([shown + first, *others]), err=True, color=color)
 
 
 def _exit_code_for(error: errors.RendezvousError, *, writes: bool) -> ExitCode:

@@ -1,13 +1,13 @@
 """A call on its way through several attempts, and what its outcome means for the context.
 
-Both clients and the registrations of the background share this module. Nothing in it does I/O.
+Both clients and the registrations of the background share this module. Nothing in it blocks.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, cast
 
@@ -51,6 +51,7 @@ from rendezvous_raft.types import WaitOutcome, identity_text
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._shards import Router
+    from rendezvous_raft.client.transport import Transport
 
 WAIT_S_MAX = NodeLimits().wait_timeout_ms_max / 1_000
 """Timeout of a wait for which the caller gives none."""
@@ -142,7 +143,6 @@ class Call(Generic[AnswerT, ResultT]):
     _started_at: float = 0.0
     _retries: Retries = field(init=False)
     attempt: Attempt = field(init=False)
-    _reported: tuple[Hooks, float] | None = None
 
     def __post_init__(self) -> None:
         self.size_bytes = check_size(self.content)
@@ -183,27 +183,43 @@ class Call(Generic[AnswerT, ResultT]):
         endpoints = retries.detours.to_scout(clock.monotonic())
         return [Scout(retries, endpoint, self.content.request_id) for endpoint in endpoints]
 
-    def begin_attempt(self, hooks: Hooks | None) -> None:
-        """Reports an attempt to the hooks. Raises the last error if it is too late for a retry."""
-        attempt = self.attempt
-        if attempt.error is not None:  # The clock decides, because a pause may end late.
-            left_s = self._started_at + self.timeout_s + self.extra_s - clock.monotonic()
-            if left_s < min(RETRY_S_MIN, self.timeout_s / 10):
-                raise attempt.error
-        if hooks is not None:
-            hooks.attempt_started(
-                AttemptStarted(self.method.name, attempt.endpoint, attempt.number)
-            )
-            self._reported = hooks, clock.monotonic()
+    def attempts(
+        self, transport: Transport, hooks: Hooks | None, *, has_lane: bool = False
+    ) -> Generator[float]:
+        """The retry loop. It leaves the waiting to its caller: a thread, a task or a callback.
 
-    def end_attempt(self, error: RendezvousError | None) -> None:
-        """Reports the end of an attempt, once, if its start was reported."""
-        if self._reported is not None:
-            (hooks, began_at), self._reported = self._reported, None
+        After each `next`, the caller sends `attempt`. If that fails, the caller passes the error to
+        `throw`, which returns the seconds to pause. Both raise if the call has failed for good.
+        The caller closes the generator when it has an answer, or gives up.
+
+        A call with a lane (`batches.py`) needs no retry budget, and leaves an outage to its lane.
+        """
+        while True:
             fact = self.method.name, self.attempt.endpoint, self.attempt.number
-            hooks.attempt_ended(AttemptEnded(*fact, clock.monotonic() - began_at, error))
+            if hooks is not None:
+                hooks.attempt_started(AttemptStarted(*fact))
+            began_at, failure = clock.monotonic(), None
+            try:
+                transport.send_scouts(self)
+                yield 0.0
+            except RendezvousError as error:
+                failure = error
+            finally:
+                if hooks is not None:
+                    hooks.attempt_ended(AttemptEnded(*fact, clock.monotonic() - began_at, failure))
+            if failure is None:
+                return
+            transport.excuse_refusal(failure, self.sent_at)
+            self.retry(failure, is_closed=transport.closed, is_free=has_lane)
+            if has_lane and self.attempt.pauses >= _policy.OUTAGE_ROUNDS:
+                raise failure
+            yield self.attempt.pause_s
+            # The clock decides, because a pause may end late.
+            left_s = self._started_at + self.timeout_s + self.extra_s - clock.monotonic()
+            if self.attempt.error is not None and left_s < min(RETRY_S_MIN, self.timeout_s / 10):
+                raise self.attempt.error
 
-    def retry(self, error: RendezvousError, *, is_closed: bool, is_free: bool = False) -> None:
+    def retry(self, error: RendezvousError, *, is_closed: bool, is_free: bool) -> None:
         """Chooses the next attempt, or raises the caller's error. A closed client allows none."""
         now, kind, until = clock.monotonic(), self.method.kind, self._blocked_until()
         deadline = now if is_closed else self._started_at + self.timeout_s + self.extra_s

@@ -1142,27 +1142,25 @@ class Client:
         """Sends a call until it succeeds or the retry policy gives up."""
         self._check_open()
         call.start(self._routes)
+        attempts = call.attempts(self._transport, self._hooks)
         try:
             while True:
-                call.begin_attempt(self._hooks)
-                self._transport.send_scouts(call)
+                next(attempts)
                 try:
                     answer = self._transport.send(call, call.attempt)
                     break
                 except RendezvousError as error:
-                    call.end_attempt(error)
-                    self._transport.excuse_refusal(error, call.sent_at)
-                    call.retry(error, is_closed=self._transport.closed)
-                finally:
-                    call.end_attempt(None)
-                if call.attempt.pause_s:
-                    self._transport.pause(call.attempt.pause_s)
+                    pause_s = attempts.throw(error)
+                if pause_s:
+                    self._transport.pause(pause_s)
             result = call.succeed(answer)
         except RendezvousError as error:
             call.fail(error)
             self._transport.send_scouts(call)  # the caller may wait again
             self._transport.yield_to_exit()
             raise
+        finally:
+            attempts.close()
         self._mistakes.check(result)
         return result
 

@@ -35,7 +35,7 @@ from rendezvous_raft.client._messages import (
     draft_of,
     fields_of,
 )
-from rendezvous_raft.client._policy import OUTAGE_ROUNDS, Retries
+from rendezvous_raft.client._policy import Retries
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName, VisibilityUnknown
@@ -385,9 +385,9 @@ def _start(branches: list[BranchT], end: Callable[..., None], *, is_urgent: bool
 
 
 class _Sending(Generic[BranchT]):
-    """The call that registers some branches of one request: `Client._call` as a callback."""
+    """The call that registers some branches of one request. Callbacks drive its attempts."""
 
-    __slots__ = ("_branches", "_call", "_client", "_end", "_sent")
+    __slots__ = ("_attempts", "_branches", "_call", "_client", "_end", "_sent")
 
     def __init__(
         self, branches: list[BranchT], end: Callable[..., None], *, is_urgent: bool
@@ -403,6 +403,8 @@ class _Sending(Generic[BranchT]):
         timeout_s = self._client._default_timeout_s if is_urgent else CALL_S
         self._call = Call(method, draft, timeout_s, may_delay=not is_urgent)
         self._call.start(self._client._routes)
+        transport, hooks = self._client._transport, self._client._hooks
+        self._attempts = self._call.attempts(transport, hooks, has_lane=not is_urgent)
 
     def resume(self) -> None:
         """Continues the call: at its start, when an attempt has ended, and after a pause."""
@@ -422,7 +424,7 @@ class _Sending(Generic[BranchT]):
         client, call, transport = self._client, self._call, self._client._transport
         sent, self._sent = self._sent, None
         if sent is None:
-            call.begin_attempt(client._hooks)
+            next(self._attempts)
         try:
             if sent is None or (answer := sent.answer()) is None:
                 self._sent = transport.start(
@@ -430,15 +432,10 @@ class _Sending(Generic[BranchT]):
                 )
                 return False
         except RendezvousError as error:
-            call.end_attempt(error)
-            transport.excuse_refusal(error, call.sent_at)
-            has_lane = call.may_delay
-            call.retry(error, is_closed=transport.closed, is_free=has_lane)
-            if has_lane and call.attempt.pauses >= OUTAGE_ROUNDS:
-                raise  # the lane continues with one call for all
-            background.thread.call_at(call.sent_at, self.resume)
+            pause_s = self._attempts.throw(error)
+            background.thread.call_at(clock.monotonic() + pause_s, self.resume)
             return False
-        call.end_attempt(None)
+        self._attempts.close()
         # Not earlier, because a call that fails withdraws its branches from its session.
         call.session = self._branches[0].session
         with suppress(UnknownName):  # The branch is registered, and its readers get the error.

@@ -6,7 +6,7 @@ and quicker to decode and to apply, because its branches share their names and s
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
@@ -63,7 +63,7 @@ def merge(
         for new in branches:
             number = numbers.setdefault(_shape_of(new), len(shapes))
             if number == len(shapes):
-                shapes.append(_with_id(new, BranchId("")))
+                shapes.append(with_id(new, BranchId("")))
                 size_bytes += _bytes_of_shape(new)
             branch_ids.append(new.branch_id)
             shape_numbers.append(number)
@@ -75,23 +75,6 @@ def merge(
         counts.append(len(branches))
     columns = tuple(request_ids), tuple(counts), tuple(branch_ids), tuple(shape_numbers)
     return RegisterMany(command_id, *columns, tuple(shapes), at_ms, caller)
-
-
-def repeat(
-    first: RegisterBranches, request_ids: Sequence[RequestId], branch_ids: Sequence[BranchId]
-) -> RegisterMany:
-    """Returns a command that registers the same branches for each request, under other ids."""
-    width, length = len(first.branches), len(request_ids)
-    return RegisterMany(
-        first.command_id,
-        tuple(request_ids),
-        (width,) * length,
-        tuple(branch_ids),
-        tuple(range(width)) * length,
-        tuple([_with_id(new, BranchId("")) for new in first.branches]),
-        first.at_ms,
-        first.caller,
-    )
 
 
 def without(command: RegisterMany, place: int) -> RegisterMany:
@@ -110,7 +93,7 @@ def without(command: RegisterMany, place: int) -> RegisterMany:
 def part(command: RegisterMany, request_id: RequestId, positions: range) -> RegisterBranches:
     """Returns the registration whose branches are at these positions."""
     shapes, numbers, ids = command.shapes, command.shape_numbers, command.branch_ids
-    branches = tuple([_with_id(shapes[numbers[at]], ids[at]) for at in positions])
+    branches = tuple([with_id(shapes[numbers[at]], ids[at]) for at in positions])
     return RegisterBranches(command.command_id, request_id, branches, command.at_ms, command.caller)
 
 
@@ -134,8 +117,8 @@ def are_branches_plain(state: State, limits: StateLimits, command: RegisterMany)
     )
 
 
-def _with_id(new: NewBranch, branch_id: BranchId) -> NewBranch:
-    # `replace` takes several times as long.
+def with_id(new: NewBranch, branch_id: BranchId) -> NewBranch:
+    """Returns the same branch under another id. `replace` takes several times as long."""
     return NewBranch(
         branch_id,
         new.service,

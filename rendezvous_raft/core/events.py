@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from rendezvous_raft.core.commands import Scope
-from rendezvous_raft.core.request import Branch
 from rendezvous_raft.types import (
     BranchId,
     LeaseId,
@@ -53,19 +52,6 @@ class BranchOpened:
     locator: bytes
     at_ms: int
     revision: Revision
-
-
-@value
-class RequestsOpened:
-    """New requests were registered with these branches, which were open in all their regions.
-
-    It stands for a `RequestOpened` and a `BranchOpened` for each, which most nodes would not read.
-
-    Fields:
-        branches: objects of the state. Later commands may have closed or dropped them.
-    """
-
-    branches: list[Branch]
 
 
 @value
@@ -200,7 +186,6 @@ class LookUpEnded:
 Event: TypeAlias = (
     RequestOpened
     | BranchOpened
-    | RequestsOpened
     | BranchClosed
     | RequestSettled
     | RequestExpired

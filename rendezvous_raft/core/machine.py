@@ -88,7 +88,6 @@ from rendezvous_raft.core.events import (
     RequestExpired,
     RequestOpened,
     RequestSettled,
-    RequestsOpened,
     WaitLeaseEnded,
     WaitLeaseRenewed,
 )
@@ -277,69 +276,40 @@ class StateMachine:
             state.open_order[request.request_id] = request
         else:
             state.add_settled(request)
-        opened: list[BranchOpened] = []
-        for new in fresh:
-            opened.append(self._add_branch(request, new, at_ms, writer))  # noqa: PERF401
+        opened = [self._add_branch(request, new.branch_id, new, at_ms, writer) for new in fresh]
         events += self._after_look_ups(opened) if state.look_ups else opened
         return BranchesRegistered(request_id, branch_ids, not fresh), tuple(events)
 
     def _register_many(self, command: RegisterMany) -> _Answer:
-        """Applies the registrations in turn. Those that begin a request are added together."""
+        """Applies the registrations in turn. One check serves all that begin a request."""
         state, first, end = self.state, self.state.revision, 0
         sharding, expired = state.sharding, state.expired_requests or ()
         are_plain = batches.are_branches_plain(state, self.limits, command)
-        begun: list[Request] = []  # the latest new requests, which still lack their branches
+        ids, shapes, numbers = command.branch_ids, command.shapes, command.shape_numbers
         events: list[Event] = []
         unusual: list[tuple[int, Any]] = []
         for place, request_id in enumerate(command.request_ids):
             state.revision = Revision(first + place)
             start, end = end, end + command.counts[place]
-            is_own = sharding is None or shards.owns(sharding, request_id)
-            is_new = request_id not in state.requests and request_id not in expired
-            if are_plain and is_own and is_new and start < end:
+            if start == end:
+                continue
+            if sharding is not None and not shards.owns(sharding, request_id):
+                unusual.append((place, Rejected(Reason.WRONG_SHARD, request_id)))
+            elif are_plain and request_id not in state.requests and request_id not in expired:
+                writer = command.caller and self._stored_name(command.caller)
                 request = self._add_request(request_id, command.at_ms, is_expired=False)
                 state.open_order[request_id] = request
-                begun.append(request)
-                continue
-            events += self._add_first_branches(command, begun, first, place, start)
-            if start < end and not is_own:
-                unusual.append((place, Rejected(Reason.WRONG_SHARD, request_id)))
-            elif start < end:
+                events.append(RequestOpened(request_id))
+                for at in range(start, end):
+                    shape = shapes[numbers[at]]
+                    events.append(self._add_branch(request, ids[at], shape, command.at_ms, writer))
+            else:
                 part = batches.part(command, request_id, range(start, end))
                 result, more = self._register_branches(part)
                 if not isinstance(result, BranchesRegistered) or result.already_existed:
                     unusual.append((place, result))
                 events += more
-        events += self._add_first_branches(command, begun, first, len(command.counts), end)
         return ManyRegistered(first, tuple(unusual)), tuple(events)
-
-    def _add_first_branches(
-        self, command: RegisterMany, begun: list[Request], first: Revision, place: int, end: int
-    ) -> tuple[Event, ...]:
-        """Gives new requests their plain branches, and empties `begun`.
-
-        Args:
-            command: the registrations.
-            begun: the requests of the registrations just before `place`.
-            first: the revision of the command's first registration.
-            place: the place of the registration after those of `begun`.
-            end: the position after their last branch.
-        """
-        if not begun:
-            return ()
-        counts = command.counts[place - len(begun) : place]
-        positions = slice(end - sum(counts), end)
-        branches = self.state.add_first_branches(
-            begun,
-            counts,
-            command.branch_ids[positions],
-            command.shape_numbers[positions],
-            command.shapes,
-            writer=command.caller and self._stored_name(command.caller),
-            revision=Revision(first + place - len(begun)),
-        )
-        begun.clear()
-        return (RequestsOpened(branches),)
 
     def _register_numbered(self, command: RegisterNumbered) -> _Answer:
         state, request_id, after = self.state, command.request_id, None
@@ -368,20 +338,20 @@ class StateMachine:
         return sys.intern(caller)
 
     def _add_branch(
-        self, request: Request, new: NewBranch, at_ms: int, writer: str
+        self, request: Request, branch_id: BranchId, new: NewBranch, at_ms: int, writer: str
     ) -> BranchOpened:
         state = self.state
         sequence = state.branch_sequence = state.branch_sequence + 1
         template = state.template_for(new, writer)
         branch = state.add_branch(
-            request, new.branch_id, new, template, at_ms, state.revision, sequence
+            request, branch_id, new, template, at_ms, state.revision, sequence
         )
         if new.parent_branch_id:
             state.link_to_parent(request, branch)
         state.add_open(branch, template.region_set)
         return BranchOpened(
             request.request_id,
-            new.branch_id,
+            branch_id,
             branch.service,
             branch.tag,
             branch.regions,
@@ -856,7 +826,9 @@ class StateMachine:
                     state.requests[twin.request_id].doubt = request.doubt
                 continue
             has_names = state.version >= WRITERS_VERSION  # an older member does not read them
-            opened = self._add_branch(request, new, at_ms, writer if has_names else "")
+            opened = self._add_branch(
+                request, new.branch_id, new, at_ms, writer if has_names else ""
+            )
             branch = request.branches[-1]
             if has_names:
                 branch.ended_by = ended_by

@@ -7,7 +7,7 @@ from the log. Use a `dict` or a `list` for it, never a `set`.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from sys import getsizeof, intern
 from typing import Any, NamedTuple, TypeAlias
@@ -340,71 +340,6 @@ class State:
             request.branches = [branch]  # `append` would reserve room for four
         return branch
 
-    def add_first_branches(
-        self,
-        requests: Sequence[Request],
-        counts: Sequence[int],
-        branch_ids: Sequence[BranchId],
-        shape_numbers: Sequence[int],
-        shapes: Sequence[NewBranch],
-        *,
-        writer: str,
-        revision: Revision,
-    ) -> list[Branch]:
-        """Does `add_branch` and `add_open` for many branches, and counts each shape only once.
-
-        The next `counts[i]` branches belong to `requests[i]`, which has none yet. They get its
-        `at_ms`, and the revision `revision + i`. No branch may have a parent.
-        """
-        prepared: dict[int, tuple[Template, bytes]] = {}
-        for number, count in Counter(shape_numbers).items():
-            template, locator = self.template_for(shapes[number], writer), shapes[number].locator
-            prepared[number] = (
-                template,
-                template.locator if locator == template.locator else locator,
-            )
-            template.branches += count
-            self.bytes_of_requests += count * (template.branch_bytes + len(locator))
-            self._count(template.region_set, count)
-        added: list[Branch] = []
-        sequence, no_parent = self.branch_sequence, BranchId("")
-        for place, request in enumerate(requests):
-            request_id, at_ms = request.request_id, request.at_ms
-            own_revision = Revision(revision + place)
-            start, open_branches = len(added), request.open_branches
-            for at in range(start, start + counts[place]):
-                branch_id, (template, locator) = branch_ids[at], prepared[shape_numbers[at]]
-                sequence += 1
-                # Positional arguments are much faster than keywords.
-                open_branches[branch_id] = branch = Branch(
-                    branch_id,
-                    request_id,
-                    template.service,
-                    template.tag,
-                    template.kind,
-                    template.region_set.regions,
-                    template.zone,
-                    no_parent,
-                    template.monitored,
-                    locator,
-                    at_ms,
-                    own_revision,
-                    sequence,
-                    template,
-                    template.full_mask,
-                    None,
-                    template.writer,
-                )
-                added.append(branch)
-                if template.is_listed:
-                    self._enqueue(branch)
-            request.branches = added[start:]
-        self.branch_sequence = sequence
-        self.branch_index.update(zip(branch_ids, added, strict=True))
-        self.branches_open += len(added)
-        self.bytes_of_requests += sum(map(len, branch_ids))
-        return added
-
     def _add_region_set(self, regions: tuple[Region, ...]) -> RegionSet:
         regions = tuple(map(_intern, regions))
         made = self.region_sets[regions] = RegionSet(regions, branch_layout(len(regions) or 1))
@@ -458,13 +393,10 @@ class State:
         self.branches_open += 1
         self._count(regions, 1)
         if branch.template.is_listed:
-            self._enqueue(branch)
-
-    def _enqueue(self, branch: Branch) -> None:
-        queue = self.queues.get(branch.service)
-        if queue is None:
-            queue = self.queues[branch.service] = InSequence()
-        queue.add(branch)
+            queue = self.queues.get(branch.service)
+            if queue is None:
+                queue = self.queues[branch.service] = InSequence()
+            queue.add(branch)
 
     def remove_open(self, branch: Branch) -> None:
         """Undoes `add_open`, but for the counts of regions, which change close by close."""

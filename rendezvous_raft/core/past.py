@@ -14,23 +14,20 @@ from __future__ import annotations
 import re
 from collections import deque
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import NamedTuple
 
 from rendezvous_raft.core.memory import ExpiredIds
-from rendezvous_raft.protocol.limits import ID_BYTES_MAX
+from rendezvous_raft.protocol.limits import ULID_LENGTH, ULID_PATTERN, branch_prefix, ulid_time_ms
 from rendezvous_raft.protocol.shard_map import HOME, shard_of
 
-ULID_LEN = 26
+ULID_LEN = ULID_LENGTH
 HORIZONS_MAX = 10_000
 """Services that have a horizon. The one whose horizon has not moved for longest loses it."""
 NOTE_BYTES = 300
 """Estimated memory of one horizon, or of the note about one expiry."""
 
-_DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
-_TO_BASE_32 = bytes.maketrans(_DIGITS.encode(), b"0123456789abcdefghijklmnopqrstuv")
-_ULID = re.compile(f"0[1-3][{_DIGITS}]{{24}}")  # of the years 2004 to 2109
-_NOT_IN_IDS = re.compile(r"[^A-Za-z0-9_.:/@-]")
+prefix_of = branch_prefix
+_ULID = re.compile(ULID_PATTERN)
 
 
 def time_in(ulid: str) -> int:
@@ -40,19 +37,13 @@ def time_in(ulid: str) -> int:
     """
     if len(ulid) > ULID_LEN and shard_of(ulid) != HOME:
         ulid = ulid[:ULID_LEN]
-    return int(ulid[:10].encode().translate(_TO_BASE_32), 32) if _ULID.fullmatch(ulid) else 0
+    return ulid_time_ms(ulid) if _ULID.fullmatch(ulid) else 0
 
 
 def split_branch_id(branch_id: str) -> tuple[str, int]:
     """Returns the prefix and the time of the id `<service>-<ULID>`, or `("", 0)` for another."""
     time_ms = time_in(branch_id[-ULID_LEN:])
     return (branch_id[:-ULID_LEN], time_ms) if time_ms else ("", 0)
-
-
-@lru_cache(maxsize=1_024)  # expiry asks for each branch
-def prefix_of(service: str) -> str:
-    """Returns how the SDK begins the branch ids of a service. It is part of the format."""
-    return _NOT_IN_IDS.sub("_", service)[: ID_BYTES_MAX - ULID_LEN - 1] + "-"
 
 
 class IdRange(NamedTuple):

@@ -559,8 +559,6 @@ class _Marking:
             self.write.rolled_back()
         if not self.trailer.is_sent:
             self._history.give_back(self._counter)
-        elif error is None and len(self._proofs) == 1 and self._guest.take_ok():
-            self._commit()  # The usual answer to a marker has arrived with that of its write.
         else:
             await self._end(error, partial(self._receive, self._guest))
 
@@ -584,14 +582,11 @@ class _Marking:
             if not isinstance(failure, Exception):
                 raise
         else:
-            self._commit()
-
-    def _commit(self) -> None:
-        self.write.committed()
-        for rule, _ in self.write.markers:
-            self._counter.listed_in.add(Place.of(rule))
-        if self._identity or not self._guest.mode.is_occupied:
-            self._history.give_back(self._counter)
+            self.write.committed()
+            for rule, _ in self.write.markers:
+                self._counter.listed_in.add(Place.of(rule))
+            if self._identity or not self._guest.mode.is_occupied:
+                self._history.give_back(self._counter)
 
     async def _apart(self) -> None:
         """Writes the markers on a new connection, which takes no place in the pool."""

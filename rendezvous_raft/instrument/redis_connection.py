@@ -5,13 +5,8 @@ The coroutines serve both kinds of connections of redis-py. See `tracking/flavor
 
 from __future__ import annotations
 
-import math
-import re
-from asyncio import StreamWriter, get_running_loop
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,10 +15,6 @@ import redis
 from rendezvous_raft.instrument.redis_commands import Command, name_of, text, words_of
 from rendezvous_raft.tracking.flavors import resolved, run_now
 
-BUFFERED_BYTES_MAX = 16_384
-_OK = b"+OK\r\n"
-_STRING = re.compile(rb"\$(\d+)\r\n").match
-_PLAIN_SEND = "AbstractConnection.send_packed_command"
 _IN_DATABASE = "redis.call('SELECT', ARGV[1]) return redis.call(unpack(ARGV, 2))"
 """The SELECT of a script ends with the script, so the connection keeps its database."""
 _OCCUPYING = frozenset(
@@ -80,20 +71,17 @@ class Guest:
     def __init__(self, connection: Any, mode: Mode = FRESH) -> None:
         self._connection = plain = _without_cache(connection)
         self.mode = mode
-        self.database, self.address, self.server = _names(
-            getattr(plain, "path", ""),
-            getattr(plain, "host", ""),
-            getattr(plain, "port", ""),
-            getattr(plain, "db", 0),
-        )
+        self.database = int(getattr(plain, "db", 0) or 0)
+        path, host, port = (getattr(plain, name, "") for name in ("path", "host", "port"))
+        self.address: str = path or f"{host}:{port}"
+        self.server = f"{self.address}/{self.database}"
         self.loss: BaseException | None = None
         """The error with which the connection broke during a command of ours."""
 
     @property
     def socket(self) -> object:
         """Stands for the connection until it is lost."""
-        plain = self._connection
-        return getattr(plain, "_sock", None) or getattr(plain, "_writer", None)
+        return _socket(self._connection)
 
     @property
     def is_connected(self) -> bool:
@@ -120,16 +108,10 @@ class Guest:
         if self.mode.is_occupied:
             raise Occupied("the connection is within MULTI, or gets no answers")
         try:
-            await resolved(_send(self._connection, [_pack(commands)]))
+            await resolved(self._connection.send_packed_command([_pack(commands)]))
         except Exception as error:
             self.loss = error
             raise
-
-    def take_ok(self) -> bool:
-        """Consumes the next answer if it is OK and all that an asyncio stream has received."""
-        if is_ok := (received := _received(self._connection)) == _OK:
-            received.clear()
-        return bool(is_ok)
 
     async def receive(self, count: int) -> list[Any]:
         """Returns the next answers. That of a refused command is its error."""
@@ -156,8 +138,6 @@ class _StandIn:
     """Passes on to a connection whatever it does not define."""
 
     _connection: Any
-    # A property is faster than `__getattr__`, and redis-py uses this one for each answer.
-    _resp2_fallback = property(attrgetter("_connection._resp2_fallback"))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
@@ -165,8 +145,6 @@ class _StandIn:
 
 class Trailer(_StandIn):
     """Stands in for a connection, and sends our commands right after those of the application."""
-
-    read_response = property(attrgetter("_connection.read_response"))
 
     def __init__(self, connection: Any, commands: Sequence[Command]) -> None:
         self._connection = connection
@@ -188,7 +166,7 @@ class Trailer(_StandIn):
         """See `redis.Connection`."""
         *first, last = pieces
         self.is_sent = True
-        return _send(self._connection, [*first, bytes(last) + self._packed], **options)
+        return self._connection.send_packed_command([*first, bytes(last) + self._packed], **options)
 
 
 class Forerunner(_StandIn):
@@ -212,74 +190,19 @@ class Forerunner(_StandIn):
         steps = self._exchange(pieces, options.get("check_health", True))
         return steps if self._is_async else run_now(steps)
 
-    def read_response(self, *arguments: Any, **options: Any) -> Any:
-        """See `redis.Connection`. A string that has arrived with our answers needs no timer."""
-        if self._is_async and not arguments and "timeout" not in options:
-            received = _received(self._connection)
-            if (head := _STRING(received)) and len(received) == head.end() + int(head[1]) + 2:
-                options["timeout"] = math.inf
-        return self._connection.read_response(*arguments, **options)
-
     async def _exchange(self, pieces: list[bytes], check_health: object) -> None:
-        await resolved(_send(self._connection, pieces, check_health=check_health))
+        await resolved(self._connection.send_packed_command(pieces, check_health=check_health))
         self.answers = await self._guest.receive(len(self._commands))
 
 
 def _pack(commands: Sequence[Command]) -> bytes:
     """Encodes commands as UTF-8, whatever encoding the application has chosen."""
-    packed = b""
+    packed = bytearray()
     for command in commands:
-        packed += b"*%d\r\n%b" % (len(command), b"".join(map(_bulk_string, command)))
-    return packed
-
-
-@lru_cache(maxsize=1_024, typed=True)  # Most words recur: names, options and the keys of counters.
-def _bulk_string(word: object) -> bytes:
-    encoded = str(word).encode()
-    return b"$%d\r\n%b\r\n" % (len(encoded), encoded)
-
-
-@lru_cache(maxsize=1_024)
-def _names(path: str, host: str, port: object, db: Any) -> tuple[int, str, str]:
-    """Returns the database, the address and the server for the settings of a connection."""
-    database, address = int(db or 0), path or f"{host}:{port}"
-    return database, address, f"{address}/{database}"
-
-
-def _send(connection: Any, pieces: list[bytes], **options: Any) -> Any:
-    """Does what `send_packed_command` of the connection does.
-
-    For asyncio, redis-py gives each send its own timeout, which costs a task. A small packet only
-    goes into the buffer of the stream, and the timeout for its answer covers a send that is stuck.
-    """
-    writer = getattr(connection, "_writer", None)
-    if (
-        isinstance(writer, StreamWriter)
-        and len(pieces) == 1
-        and len(pieces[0]) <= BUFFERED_BYTES_MAX
-        and not (connection.health_check_interval or writer.is_closing())
-        and getattr(connection.send_packed_command, "__qualname__", "") == _PLAIN_SEND
-    ):
-        return _write(writer, pieces[0])
-    return connection.send_packed_command(pieces, **options)
-
-
-async def _write(writer: StreamWriter, packet: bytes) -> None:
-    """Sends in the next turn of the loop, as redis-py does. The caller then waits for the answer.
-
-    The packets of all tasks so leave in one burst, and wake the server only once.
-    """
-    get_running_loop().call_soon(_write_now, writer, packet)
-
-
-def _write_now(writer: StreamWriter, packet: bytes) -> None:
-    if not writer.is_closing():  # otherwise the read of the answer fails
-        writer.write(packet)
-
-
-def _received(connection: Any) -> Any:
-    """Returns the bytes that the stream of an asyncio connection has, and no parser has taken."""
-    return getattr(getattr(connection, "_reader", None), "_buffer", b"")
+        packed += b"*%d\r\n" % len(command)
+        for word in (str(one).encode() for one in command):
+            packed += b"$%d\r\n%b\r\n" % (len(word), word)
+    return bytes(packed)
 
 
 def _protocol(connection: Any) -> object:

@@ -11,7 +11,6 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 import redis
@@ -94,7 +93,7 @@ class Counter:
     def advance(self, now_ms: int) -> str:
         """Returns the end of the id of the next write."""
         self.value = max(now_ms << SEQUENCE_BITS, self.value + 1)
-        return _leading_digits(self.value >> 20) + horizon.last_digits(self.value) + self.name
+        return horizon.as_digits(self.value, counters.VALUE_LENGTH) + self.name
 
     def commands(self, branch_id: str, place: Place) -> list[Command]:
         """Returns the command that proves a write, and then one that may fail."""
@@ -255,12 +254,6 @@ def _origin(guest: Guest, place: Place, role: Role, stored: bytes | None) -> Ori
 async def _ask(guest: Guest, place: Place, commands: Sequence[Command]) -> list[Any]:
     await guest.send([guest.addressed(one, place.database) for one in commands])
     return await guest.receive(len(commands))
-
-
-@lru_cache(maxsize=4)
-def _leading_digits(number: int) -> str:
-    """Returns all digits of a counter's value but the last four. They change once a second."""
-    return horizon.as_digits(number, counters.VALUE_LENGTH - 4)
 
 
 def _random_digits(length: int) -> str:

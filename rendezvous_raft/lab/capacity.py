@@ -11,19 +11,29 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from random import randrange
+from typing import Any, Literal, NamedTuple
 
 import grpc
 import uvloop
 
-from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
-from rendezvous_raft.client import AsyncClient, BranchSpec
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.admin.load import (
+    LoadProcess,
+    Tally,
+    drive,
+    load_process,
+    load_processes,
+    together,
+)
+from rendezvous_raft.client import AsyncClient, BranchSpec, Client
 from rendezvous_raft.client.results import RegisterBranchResult
 from rendezvous_raft.devcluster.cluster import DevCluster
 from rendezvous_raft.devcluster.node_process import NodeProcess
-from rendezvous_raft.devcluster.topology import LOOPBACK
-from rendezvous_raft.lab.etcd import etcd_cluster, put_with_h2load
+from rendezvous_raft.devcluster.topology import LOOPBACK, DevNode
+from rendezvous_raft.lab.etcd import etcd_call, etcd_cluster, h2load
 from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
@@ -78,11 +88,38 @@ PUBLISHED_SETUP = (
 )
 
 
+class Load(NamedTuple):
+    """Who sends which call. Each blocking caller is a process."""
+
+    sender: Literal["concurrent", "blocking", "h2load"]
+    outstanding: int
+    call: Literal["alike", "varied", "wait"]
+
+
+LOADS = {
+    "one-wait": Load("blocking", 1, "wait"),
+    "unary-wait": Load("h2load", 64, "wait"),
+    "one": Load("blocking", 1, "varied"),
+    "workers": Load("blocking", 8, "varied"),
+    "unary": Load("h2load", 64, "alike"),
+    "varied": Load("concurrent", 64, "varied"),
+    "alike": Load("concurrent", 64, "alike"),
+}
+"""Those that add least to the state come first, because all share one cluster."""
+
+
+def varied_branch() -> dict[str, Any]:
+    """Returns the arguments of a registration with a random service, tag and locator."""
+    names = {"service": f"{SERVICE}-{randrange(12)}", "tag": f"write-{randrange(9)}"}  # noqa: S311
+    return {**names, "locator": os.urandom(12), "regions": REGIONS, "monitored": False}
+
+
 class Caller:
     """Calls a cluster through the SDK, in a load process."""
 
     def __init__(self, *, endpoints: str, pipeline: bool = True) -> None:
         self._client = AsyncClient(endpoints, region="us", timeout=PATIENCE_S, pipeline=pipeline)
+        self._endpoints = endpoints
 
     async def register(self, *, regions: int = 2, datastores: int = 1, **load: Any) -> Tally:
         """Registers a new request with each call, with a branch for each datastore."""
@@ -97,6 +134,28 @@ class Caller:
                 await self._client.register_branches(branches)
 
         return await drive(register_all if datastores > 1 else lambda: self._open(names), **load)
+
+    async def register_varied(self, **load: Any) -> Tally:
+        """Registers a new request with each call, and no two have the same branch."""
+        return await drive(self._open_varied, **load)
+
+    async def block(self, *, wait: dict[str, Any], seconds: float) -> Tally:
+        """Repeats a wait with the synchronous client. Without one, registers varied branches."""
+
+        def register() -> None:
+            with client.request():
+                client.register_branch(**varied_branch())
+
+        with Client(self._endpoints, region="us", timeout=PATIENCE_S) as client:
+            call = partial(client.wait_request, on_timeout="raise", **wait) if wait else register
+            return await asyncio.to_thread(_repeat, call, seconds)
+
+    async def block_etcd(self, *, reads: bool, seconds: float) -> Tally:
+        """Does the counterpart of `block` with a member of etcd."""
+        path, body = etcd_call(reads=reads)
+        with grpc.insecure_channel(self._endpoints, [("grpc.enable_http_proxy", 0)]) as channel:
+            call: Any = channel.unary_unary(path)
+            return await asyncio.to_thread(_repeat, partial(call, body, PATIENCE_S), seconds)
 
     async def settle(self, **load: Any) -> Tally:
         """Registers requests, and closes each in one region after the other."""
@@ -149,6 +208,10 @@ class Caller:
     async def _open(self, regions: Sequence[str] = REGIONS) -> RegisterBranchResult:
         with self._client.request():
             return await self._client.register_branch(SERVICE, regions=regions, monitored=False)
+
+    async def _open_varied(self) -> RegisterBranchResult:
+        with self._client.request():
+            return await self._client.register_branch(**varied_branch())
 
     async def _wait(self, request_id: str, revision: int) -> float:
         await self._client.wait_request(
@@ -232,7 +295,9 @@ async def measure_throughput(
         async with etcd_cluster(directory) as members:
             address, pid = next(iter(members.items()))
             for point in plain:
-                puts = put_with_h2load(address, directory, point.outstanding, seconds)
+                puts = h2load(
+                    address, etcd_call(reads=False), directory, point.outstanding, seconds
+                )
                 await measure("etcd Put", point, [pid], puts)
     if series is EVALUATION:
         _add_published(report)
@@ -243,12 +308,8 @@ async def measure_throughput(
 
 @asynccontextmanager
 async def _callers(endpoint: str, count: int, *, unary: bool) -> AsyncIterator[list[LoadProcess]]:
-    async with AsyncExitStack() as stack:
-        callers = []
-        for _ in range(count):
-            caller = load_process(Caller, endpoints=endpoint, pipeline=not unary)
-            callers.append(await stack.enter_async_context(caller))
-            await callers[-1].call("register", count=WARM_UP_CALLS, outstanding=16)
+    async with load_processes(count, Caller, endpoints=endpoint, pipeline=not unary) as callers:
+        await together(callers, "register", count=WARM_UP_CALLS, outstanding=16)
         yield callers
 
 
@@ -306,6 +367,66 @@ def _add_published(report: Report) -> None:
         Panel("by clients", clients, "mean_ms", label, "per_s", "outstanding"),
         Panel("by datastores, 200 clients", stores, "mean_ms", label, "per_s", "datastores"),
     ]
+
+
+async def measure_loads(
+    directory: Path, announce: Announce, *, names: Sequence[str], seconds: float, etcd: bool
+) -> Report:
+    """Sends each load to a follower, and then perhaps its counterpart to a follower of etcd."""
+    columns = ("load", "system", "per_s", "mean_ms", "p99_ms")
+    report = Report("Kinds of callers", f"{SETUP} All calls go to a follower.", columns)
+
+    def add(name: str, system: str, tally: Tally) -> None:
+        report.rows.append({"load": name, "system": system, **tally.figures})
+        report.problems += (f"{name}, {system}: {problem}" for problem in tally.problems)
+
+    async with local_cluster(directory) as cluster:
+        for name in names:
+            announce(name)
+            add(name, "rendezvous", await send(LOADS[name], cluster.nodes[1], directory, seconds))
+    if etcd:
+        async with etcd_cluster(directory) as (_, member, _):
+            await h2load(member, etcd_call(reads=False), directory, 1, 1)  # adds the key to read
+            for name, ours in [(row["load"], row["per_s"]) for row in report.rows]:
+                announce(f"{name}, etcd")
+                count, reads = LOADS[name].outstanding, LOADS[name].call == "wait"
+                if LOADS[name].sender == "blocking":
+                    async with load_processes(count, Caller, endpoints=member) as callers:
+                        tally = await together(callers, "block_etcd", reads=reads, seconds=seconds)
+                else:
+                    tally = await h2load(member, etcd_call(reads=reads), directory, count, seconds)
+                add(name, "etcd", tally)
+                report.ratios[f"{name}: ours to etcd"] = ratio(ours, tally.figures["per_s"])
+    report.panels = [Panel("", report.rows, "per_s", "{load}, {system}")]
+    return report
+
+
+async def send(load: Load, node: DevNode, directory: Path, seconds: float) -> Tally:
+    """Sends a load to a node. Its waits find nothing open, and need no message to the leader."""
+    address, processes = node.grpc_address, load.outstanding if load.sender == "blocking" else 1
+    async with _callers(address, processes, unary=False) as callers:
+        request_id, revision = await callers[0].call("settle_one")
+        wait = {"request_id": request_id, "min_revision": revision} if load.call == "wait" else {}
+        if load.sender == "blocking":
+            return await together(callers, "block", wait=wait, seconds=seconds)
+        if load.sender == "concurrent":
+            method = "register" if load.call == "alike" else "register_varied"
+            return await together(callers, method, outstanding=load.outstanding, seconds=seconds)
+    method = "WaitRequest" if wait else "RegisterBranch"
+    fields = wait or {"branch": {"service": SERVICE, "regions": REGIONS, "monitored": False}}
+    body = getattr(pb, f"{method}Request")(**fields).SerializeToString()
+    call = f"/rendezvous.v1.MetadataService/{method}", body
+    return await h2load(address, call, directory, load.outstanding, seconds, node.http_address)
+
+
+def _repeat(call: Callable[[], object], seconds: float) -> Tally:
+    call()  # connects
+    tally, began_s = Tally(), time.monotonic()
+    while tally.seconds < seconds:
+        with tally.timing():
+            call()
+        tally.seconds = time.monotonic() - began_s
+    return tally
 
 
 async def measure_waits(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -17,12 +18,12 @@ import redis.asyncio
 import uvloop
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.admin.load import LoadProcess, Tally, drive, load_process
+from rendezvous_raft.admin.load import Tally, drive, load_process, load_processes, together
 from rendezvous_raft.admin.scaling.ceilings import UNITS, Ceilings
 from rendezvous_raft.client import AsyncClient, CloseSpec
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, MonitorSettings
 from rendezvous_raft.devcluster.shards import running_gateway
-from rendezvous_raft.lab.capacity import Announce, Caller
+from rendezvous_raft.lab.capacity import LOADS, Announce, Caller, send
 from rendezvous_raft.lab.local_cluster import (
     PATIENCE_S,
     REGIONS,
@@ -43,25 +44,17 @@ SATURATED_CORES = 0.8
 """A process that used less did not get a whole core, or waited for something else."""
 
 
-class Saturator:
+class Saturator(Caller):
     """Loads one part as cheaply as possible, in a load process."""
 
     loop_factory = staticmethod(uvloop.new_event_loop)
 
-    def __init__(self, *, endpoint: str) -> None:
-        self._endpoint = endpoint
-        self._client = AsyncClient(endpoint, region=REGIONS[0], timeout=PATIENCE_S)
-
     async def post(self, *, seconds: float) -> Tally:
-        """Registers batches of requests, closes them as monitors do, and waits for each."""
+        """Registers batches of varied requests, closes them as monitors do, and waits for each."""
         client = self._client
 
-        async def register() -> Any:
-            with client.request():
-                return await client.register_branch(SERVICE, regions=REGIONS, monitored=False)
-
         async def post_batch() -> None:
-            branches = await asyncio.gather(*(register() for _ in range(POSTS_PER_BATCH)))
+            branches = await asyncio.gather(*(self._open_varied() for _ in range(POSTS_PER_BATCH)))
             for region in REGIONS:
                 done = await client.close_branches(
                     [CloseSpec(b.branch_id, region) for b in branches]
@@ -76,7 +69,7 @@ class Saturator:
         known = await self._client.register_request()
         wait = pb.WaitRequestRequest(request_id=known.request_id, min_revision=known.revision)
         message = wait.SerializeToString()
-        async with grpc.aio.insecure_channel(self._endpoint) as channel:
+        async with grpc.aio.insecure_channel(self._endpoints) as channel:
             send: Any = channel.unary_unary("/rendezvous.v1.MetadataService/WaitRequest")
             return await drive(
                 lambda: send(message, timeout=PATIENCE_S), seconds=seconds, outstanding=128
@@ -101,56 +94,48 @@ async def measure_ceilings(
     report = Report(
         "Ceilings",
         "Each part is saturated alone, with its load on the same machine. A shard has three nodes,"
-        " and its leader takes all calls. A post is three changes and a wait. Cores: what the"
-        " leader, the gateway or the monitor used.",
-        ("kind", "unit", "per_s", "cores", "per_core"),
+        " and the lower of its two rates counts. A post is three changes and a wait. Workers only"
+        " register, and each registration counts as a post. Cores: what the leader, the gateway or"
+        " the monitor used.",
+        ("kind", "load", "unit", "per_s", "cores", "per_core"),
     )
 
-    def add(kind: str, count: float, took_s: float, cpu_s: float) -> None:
+    def add(kind: str, load: str, count: float, took_s: float, cpu_s: float) -> None:
         figures = {"per_s": ratio(count, took_s), "cores": ratio(cpu_s, took_s)}
         row = {"kind": kind, "unit": UNITS[kind], **figures, "per_core": ratio(count, cpu_s)}
-        report.rows.append(row)
+        report.rows.append(row | {"load": load})
         if not figures["per_s"] >= 1:
             report.problems.append(f"the {kind} did next to nothing; raise --duration")
         if figures["cores"] < SATURATED_CORES:
             report.setup += f" The {kind} did not use a whole core, so it may manage more."
 
     async def saturate(endpoint: str, pid: int, method: str) -> tuple[int, float, float]:
-        async with _saturators(endpoint, processes) as loads:
-            await _together(loads, method, seconds=WARM_UP_S)
-            tally, cpu_s = await _with_cpu(pid, _together(loads, method, seconds=seconds))
+        async with load_processes(processes, Saturator, endpoints=endpoint) as loads:
+            await together(loads, method, seconds=WARM_UP_S)
+            tally, cpu_s = await _with_cpu(pid, together(loads, method, seconds=seconds))
         report.problems += tally.problems
         return len(tally.latencies_ms), tally.seconds, cpu_s
 
     announce("a shard")
     async with local_cluster(directory) as cluster:
-        leader = cluster.nodes[0]
-        batches, *used = await saturate(
-            leader.grpc_address, cluster.process(leader.name).pid, "post"
-        )
-        add("shard", batches * POSTS_PER_BATCH * (1 + len(REGIONS)), *used)
+        (leader, follower, _), changes = cluster.nodes, 1 + len(REGIONS)
+        workers = await send(LOADS["workers"], follower, directory, seconds)
+        add("shard", "workers", len(workers.latencies_ms) * changes, workers.seconds, math.nan)
+        pid = cluster.process(leader.name).pid
+        batches, *used = await saturate(leader.grpc_address, pid, "post")
+        add("shard", "varied", batches * POSTS_PER_BATCH * changes, *used)
     announce("a gateway and a monitor")
     async with _node_with_monitor(directory) as (node, url, monitor_pid):
         async with running_gateway(node.endpoints, directory / "gateway.log") as (address, gateway):
-            add("gateway", *await saturate(address, gateway.pid, "call"))
-        add("monitor", *await _drain_backlogs(node.endpoints, url, monitor_pid, seconds))
-    report.panels = [Panel("", report.rows, "per_s", "{kind}: {unit}")]
+            add("gateway", "unary-wait", *await saturate(address, gateway.pid, "call"))
+        add("monitor", "backlog", *await _drain_backlogs(node.endpoints, url, monitor_pid, seconds))
+    report.panels = [Panel("", report.rows, "per_s", "{kind}, {load}: {unit}")]
     if not report.problems:
-        text = Ceilings(**{row["kind"]: row["per_s"] for row in report.rows}).as_toml()
+        lowest_last = sorted(report.rows, key=lambda row: -row["per_s"])
+        text = Ceilings(**{row["kind"]: row["per_s"] for row in lowest_last}).as_toml()
         await asyncio.to_thread(file.write_text, text, "utf-8")
         report.setup += f" The ceilings are in {file}."
     return report
-
-
-@asynccontextmanager
-async def _saturators(endpoint: str, count: int) -> AsyncIterator[list[LoadProcess]]:
-    async with AsyncExitStack() as stack:
-        starts = (load_process(Saturator, endpoint=endpoint) for _ in range(count))
-        yield [await stack.enter_async_context(start) for start in starts]
-
-
-async def _together(loads: Sequence[LoadProcess], method: str, **arguments: object) -> Tally:
-    return Tally.merge(await asyncio.gather(*(load.call(method, **arguments) for load in loads)))
 
 
 async def _with_cpu(pid: int, load: Awaitable[Tally]) -> tuple[Tally, float]:
@@ -183,7 +168,10 @@ async def _drain_backlogs(
     Returns the number of closes, the time that they took, and the monitor's CPU time.
     """
     closes, took_s, before_s = 0, 0.0, cpu_seconds(pid)
-    async with AsyncClient(endpoint) as client, _saturators(endpoint, 1) as loads:
+    async with (
+        AsyncClient(endpoint) as client,
+        load_processes(1, Saturator, endpoints=endpoint) as loads,
+    ):
 
         async def is_drained() -> bool:
             return not (await client.cluster_status()).branches_open
@@ -191,7 +179,7 @@ async def _drain_backlogs(
         while took_s < seconds:
             os.kill(pid, signal.SIGSTOP)
             try:
-                tally = await _together(loads, "write", url=url, count=BACKLOG)
+                tally = await together(loads, "write", url=url, count=BACKLOG)
             finally:
                 os.kill(pid, signal.SIGCONT)
             began_s = time.monotonic()
@@ -223,7 +211,7 @@ async def measure_gateway(
                 request_id, revision = await caller.call("settle_one")
                 settled = {"request_id": request_id, "revision": revision}
                 for call, more in (("register", {}), ("wait", settled)):
-                    load = partial(_together, [caller], call, outstanding=outstanding, **more)
+                    load = partial(together, [caller], call, outstanding=outstanding, **more)
                     await load(seconds=WARM_UP_S)
                     before_s = cpu_seconds(gateway.pid)
                     pid = cluster.process(leader.name).pid

@@ -32,6 +32,7 @@ Operation = dict[str, Any]
 _MESSAGES: dict[str, list[tuple[str, int, str | list[str]]]] = {
     "Pair": [("key", 1, "bytes"), ("value", 2, "bytes")],
     "Keys": [("key", 1, "bytes"), ("range_end", 2, "bytes"), ("count_only", 9, "bool")],
+    "Get": [("key", 1, "bytes"), ("serializable", 7, "bool")],
     "Found": [("count", 4, "int64")],
     "Operation": [("range", 1, "Keys"), ("put", 2, "Pair"), ("delete", 3, "Keys")],
     "Result": [("range", 1, "Found")],
@@ -77,21 +78,37 @@ async def etcd_cluster(directory: Path) -> AsyncIterator[dict[str, int]]:
         yield {leaders[0]: pids[leaders[0]]} | pids
 
 
-async def put_with_h2load(address: str, directory: Path, outstanding: int, seconds: float) -> Tally:
-    """Sends Put calls of 120 bytes from h2load, which is too fast to be the bottleneck."""
-    body = _message("Pair")(key=b"k" * 36, value=b"v" * 84).SerializeToString()
-    (directory / "put").write_bytes(struct.pack(">BI", 0, len(body)) + body)
+def etcd_call(*, reads: bool) -> tuple[str, bytes]:
+    """Returns the path and the message of a Put of 120 bytes, or of a local read of its key."""
+    if reads:
+        method, message = "Range", _message("Get")(key=b"k" * 36, serializable=True)
+    else:
+        method, message = "Put", _message("Pair")(key=b"k" * 36, value=b"v" * 84)
+    return f"/etcdserverpb.KV/{method}", message.SerializeToString()
+
+
+async def h2load(
+    address: str,
+    call: tuple[str, bytes],
+    directory: Path,
+    outstanding: int,
+    seconds: float,
+    metrics_address: str = "",
+) -> Tally:
+    """Repeats a unary call of etcd or of a node. h2load is too fast to be the bottleneck."""
+    (path, body), pages = call, [metrics_address or address]
+    (directory / "call").write_bytes(struct.pack(">BI", 0, len(body)) + body)
     log = directory / "h2load.log"
     log.write_bytes(b"")  # h2load appends
     connections = max(count for count in range(1, 11) if outstanding % count == 0)
     duration_s = max(1, round(seconds))
-    handled = ("grpc_server_handled_total", 'grpc_code="OK",grpc_method="Put"')
-    before, began_s = total(await metrics_of([address]), *handled), time.monotonic()
+    handled = (r"\w*grpc_server_handled_total", f'"OK",grpc_method="{path.split("/")[-1]}"')
+    before, began_s = total(await metrics_of(pages), *handled), time.monotonic()
     process = await asyncio.create_subprocess_exec(
         find_program("h2load", "nghttp2-client"),
         *(f"-D{duration_s}", f"-c{connections}", f"-m{outstanding // connections}"),
-        *("-Hcontent-type: application/grpc", "-Hte: trailers", f"-d{directory / 'put'}"),
-        *(f"--log-file={log}", f"http://{address}/etcdserverpb.KV/Put"),
+        *("-Hcontent-type: application/grpc", "-Hte: trailers", f"-d{directory / 'call'}"),
+        *(f"--log-file={log}", f"http://{address}{path}"),
         stdout=asyncio.subprocess.DEVNULL,
     )
     try:
@@ -102,11 +119,11 @@ async def put_with_h2load(address: str, directory: Path, outstanding: int, secon
         raise
     if status or time.monotonic() - began_s < duration_s:
         raise ChildProcessError(f"h2load ended early, with exit status {status}")
-    calls = [line.split() for line in log.read_text("ascii").splitlines()]
-    latencies_ms = [int(call[2]) / 1_000 for call in calls if call[1] == "200"]
+    answers = [line.split() for line in log.read_text("ascii").splitlines()]
+    latencies_ms = [int(one[2]) / 1_000 for one in answers if one[1] == "200"]
     # HTTP status 200 also carries the errors of gRPC.
-    failed = len(latencies_ms) - int(total(await metrics_of([address]), *handled) - before)
-    return Tally(duration_s, latencies_ms, {"an error of etcd": failed} if failed > 0 else {})
+    failed = len(latencies_ms) - int(total(await metrics_of(pages), *handled) - before)
+    return Tally(duration_s, latencies_ms, {"an error of gRPC": failed} if failed > 0 else {})
 
 
 class EtcdClient:

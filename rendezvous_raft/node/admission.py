@@ -78,7 +78,7 @@ class Admission:
         self._observer = observer
         self.draining = False
         self._writes: dict[asyncio.Future[Any], int] = {}
-        """The answers to the proposals in progress, each with the number of its commands."""
+        """The answers to the proposals in progress, each with the number of its parts."""
         self.proposals = 0
         """The sum of these numbers."""
         self._waits = _Places()
@@ -163,25 +163,19 @@ class Admission:
 
         loop.call_soon(pause)
 
-    def admit_proposal(self) -> int:
-        """Returns how many more commands the node takes.
-
-        Raises:
-            Draining, NotReady, Overloaded: it takes none.
-        """
+    def admit_proposal(self) -> None:
+        """Raises `Draining`, `NotReady` or `Overloaded` unless the node takes another command."""
         self.refuse_new_calls()
-        room = self._limits.proposals_in_flight_max - self.proposals
-        if room <= 0:
+        if self.proposals >= self._limits.proposals_in_flight_max:
             raise self._overloaded("proposals_in_flight_max")
-        return room
 
     def proposal_begun(self, answer: asyncio.Future[Any], count: int) -> None:
-        """Counts the commands of a proposal. If the replica stalls, it gets `OutcomeUnknown`."""
+        """Counts the parts of a proposal. If the replica stalls, it gets `OutcomeUnknown`."""
         self._writes[answer] = count
         self.proposals += count
 
     def command_withdrawn(self, answer: asyncio.Future[Any]) -> None:
-        """Stops counting one command of a proposal."""
+        """Stops counting one part of a proposal."""
         self._writes[answer] -= 1
         self.proposals -= 1
 

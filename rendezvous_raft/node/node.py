@@ -7,10 +7,8 @@ modules. `Node` tells them what each batch of applied commands changed.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 from itertools import islice
-from operator import attrgetter
 from typing import cast
 
 from rendezvous_raft import errors
@@ -34,7 +32,6 @@ from rendezvous_raft.core.events import (
     RequestExpired,
     RequestOpened,
     RequestSettled,
-    RequestsOpened,
     WaitLeaseRenewed,
 )
 from rendezvous_raft.core.machine import StateMachine
@@ -93,7 +90,7 @@ from rendezvous_raft.node.request_stream import RequestStreams
 from rendezvous_raft.node.shards import Shards
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.node.urgency import Urgency
-from rendezvous_raft.node.writes import Writes
+from rendezvous_raft.node.writes import Write, Writes
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.types import (
@@ -116,7 +113,6 @@ BRANCHES_OF_SHORT_READ_MAX = 100
 NAMES_COUNTED_MAX = 1_000
 """Regions and groups with counts of their own in the statistics. Clients choose the names, and
 every health check and scrape reads the statistics."""
-_service_of = attrgetter("service")
 
 
 class Node(ClusterMember[StateMachine, Command, Applied]):
@@ -280,12 +276,11 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         patience_s = registration.await_registration_s
         patience_end_s = min(self.clock.monotonic_s() + patience_s, deadline_s)
         while True:
+            begun = [*self.begin_registrations([registration], deadline_s)]
+            if not isinstance(begun[0], Write):
+                raise cast("errors.RendezvousError", begun.pop())  # as in `Write.result`
             try:
-                self._registrations.admit(registration.request_id, registration.branches)
-                command = self._registrations.command_for(registration)
-                result, revision = await self._propose(
-                    command, deadline_s, may_delay=registration.may_delay
-                )
+                result, revision = await begun[0].result()
                 return cast("BranchesRegistered", result), revision
             except errors.BranchNotFound:
                 if not patience_s or not await self._parents_appear(registration, patience_end_s):
@@ -296,14 +291,9 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
     ) -> Begun:
         """Proposes registrations together, without waiting for parents. Each ends on its own.
 
-        The results are `BranchesRegistered`.
+        Unary calls, items and series all come through here. The results are `BranchesRegistered`.
         """
         return self._registrations.begin(registrations, deadline_s)
-
-    @property
-    def registrations(self) -> Registrations:
-        """Proposes registrations without a task."""
-        return self._registrations
 
     @property
     def stores_callers(self) -> bool:
@@ -796,14 +786,11 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
                             awaited.wake(event.branch_id, event.request_id)
                         if event.request_id in parked:
                             wakes.add(event.request_id, event.branch_id)
-                    case RequestSettled():
-                        pass
-                    case RequestsOpened():
-                        self._pass_on_new_requests(event.branches, opened, wakes)
-                        continue
                     case RequestOpened():
                         if event.request_id in parked:
                             wakes.requests[event.request_id] = None
+                    case RequestSettled():
+                        pass
                     case WaitLeaseRenewed():
                         wakes.leases[event.lease_id] = None
                         if not event.begun:
@@ -844,25 +831,6 @@ class Node(ClusterMember[StateMachine, Command, Applied]):
         self._subscriptions.look_up_changed(event, revision)
         self._waits.add_requiring(wakes, event.branch_id)
         return revision
-
-    def _pass_on_new_requests(
-        self, branches: list[Branch], opened: dict[Service, int], wakes: Wakes
-    ) -> None:
-        """Does for `RequestsOpened` what the single events would, as far as anybody listens."""
-        for service, count in Counter(map(_service_of, branches)).items():
-            opened[service] = opened.get(service, 0) + count
-        if self._subscriptions.services:
-            self._subscriptions.branches_opened(branches)
-        parked, watched = self._waits.parked_requests, self._request_streams.watched_requests
-        awaited, is_awaited = self._awaited_branches, self._awaited_branches.has_calls
-        for branch in branches if parked or watched or is_awaited else ():
-            request_id = branch.request_id
-            if is_awaited:
-                awaited.wake(branch.branch_id, request_id)
-            if request_id in parked:
-                wakes.requests[request_id] = None
-            if request_id in watched:
-                self._request_streams.changed(request_id)
 
     def _end_foreign_calls(self) -> None:
         """Ends the parked calls when the cluster becomes a shard, and when it is sealed."""

@@ -7,9 +7,7 @@ is each of them while a member of the cluster runs an older version.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from itertools import groupby, islice
 from operator import attrgetter
 from typing import TypeAlias
 
@@ -28,8 +26,7 @@ from rendezvous_raft.node.ports import Clock, IdSource, Replicator
 from rendezvous_raft.node.shards import Shards
 from rendezvous_raft.node.writes import Write, Writes
 from rendezvous_raft.protocol.limits import REGIONS_PER_CALL_MAX, NodeLimits
-from rendezvous_raft.protocol.shard_map import shard_of
-from rendezvous_raft.types import BranchId, RequestId
+from rendezvous_raft.types import RequestId
 
 Begun: TypeAlias = Iterator[Write | errors.RendezvousError]
 """The writes, each for the next `count` registrations, and the error of each refused one."""
@@ -73,78 +70,47 @@ class Registrations:
         self.shards.refuse_foreign(request_id)
         self.admission.refuse_growth(self.replicator)
 
-    def command_for(self, registration: BranchRegistration) -> RegisterBranches:
-        """Returns the command for one attempt of an admitted registration."""
-        return RegisterBranches(
-            self.ids.command_id(),
-            registration.request_id,
-            registration.branches,
-            self.clock.wall_ms(),
-            self.storable(registration.caller),
-        )
-
     def begin(self, registrations: Sequence[BranchRegistration], deadline_s: float) -> Begun:
         """Serves `Node.begin_registrations`."""
         admitted: list[BranchRegistration] = []
-        may_delay = all(map(attrgetter("may_delay"), registrations))
-        for caller, some in groupby(registrations, attrgetter("caller")):
-            for registration in some:
-                try:
-                    self.admit(registration.request_id, registration.branches)
-                except errors.RendezvousError as error:
-                    yield from self._propose(admitted, caller, deadline_s, may_delay=may_delay)
+        for registration in registrations:
+            if admitted and admitted[0].caller != registration.caller:
+                yield from self._propose(admitted, deadline_s)
+            try:
+                self.admit(registration.request_id, registration.branches)
+            except errors.RendezvousError as error:
+                yield from self._propose(admitted, deadline_s)
+                yield error
+            else:
+                admitted.append(registration)
+        yield from self._propose(admitted, deadline_s)
+
+    def _propose(self, admitted: list[BranchRegistration], deadline_s: float) -> Begun:
+        """Proposes registrations of one caller in their order, and empties the list."""
+        may_merge = self.replicator.state.state.version >= BATCHES_VERSION
+        may_delay = all(map(attrgetter("may_delay"), admitted))
+        while admitted:
+            room = self.limits.proposals_in_flight_max - self.admission.proposals
+            count = min(room, self.limits.entry_commands_max) if may_merge and room > 0 else 1
+            command = self._command_for(admitted[:count])
+            try:
+                write = self.writes.begin(command, deadline_s, may_delay=may_delay)
+            except errors.RendezvousError as error:
+                may_merge = False  # from here on, each registration gets its own verdict
+                if isinstance(command, RegisterBranches):
+                    del admitted[0]
                     yield error
-                else:
-                    admitted.append(registration)
-            yield from self._propose(admitted, caller, deadline_s, may_delay=may_delay)
-
-    def begin_series(
-        self,
-        first: BranchRegistration,
-        request_ids: Sequence[RequestId],
-        branch_ids: Sequence[BranchId],
-        deadline_s: float,
-    ) -> Write | None:
-        """Proposes registrations that differ from the first one only in their ids, or none of them.
-
-        Returns None, or raises a `RendezvousError`, if each registration needs a separate verdict.
-        """
-        state = self.replicator.state.state
-        room = self.limits.proposals_in_flight_max - self.admission.proposals
-        if state.version < BATCHES_VERSION or room < len(request_ids):
-            return None
-        if len(set(map(shard_of, request_ids))) > 1:
-            return None
-        self.admission.refuse_new_calls()
-        self.admit(first.request_id, first.branches)
-        command = batches.repeat(self.command_for(first), request_ids, branch_ids)
-        return self.writes.begin_many(command, deadline_s, may_delay=first.may_delay)
-
-    def _propose(
-        self, admitted: list[BranchRegistration], caller: str, deadline_s: float, *, may_delay: bool
-    ) -> Begun:
-        """Proposes registrations in their order, and empties the list."""
-        limits = self.limits
-        # After a refusal, the rest go one by one, so that each gets its own verdict.
-        with suppress(errors.RendezvousError):
-            while len(admitted) > 1 and self.replicator.state.state.version >= BATCHES_VERSION:
-                self.admission.refuse_new_calls()
-                room = limits.proposals_in_flight_max - self.admission.proposals
-                if room <= 0:
-                    break
-                command = batches.merge(
-                    self.ids.command_id(),
-                    islice(admitted, min(room, limits.entry_commands_max)),
-                    at_ms=self.clock.wall_ms(),
-                    caller=caller,
-                    bytes_max=limits.entry_bytes_max,
-                )
-                write = self.writes.begin_many(command, deadline_s, may_delay=may_delay)
+            else:
                 del admitted[: write.count]
                 yield write
-        commands: list[Command] = [*map(self.command_for, admitted)]
-        admitted.clear()
-        yield from self.writes.begin_all(commands, deadline_s, may_delay=may_delay)
+
+    def _command_for(self, registrations: list[BranchRegistration]) -> Command:
+        """Returns a command with as many of the first registrations as fit into a log entry."""
+        first, command_id, at_ms = registrations[0], self.ids.command_id(), self.clock.wall_ms()
+        caller, most = self.storable(first.caller), self.limits.entry_bytes_max
+        if len(registrations) == 1:
+            return RegisterBranches(command_id, first.request_id, first.branches, at_ms, caller)
+        return batches.merge(command_id, registrations, at_ms=at_ms, caller=caller, bytes_max=most)
 
 
 def _too_many_regions(count: int) -> errors.LimitExceeded:

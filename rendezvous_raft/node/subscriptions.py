@@ -24,8 +24,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from functools import partial
-from itertools import groupby
-from operator import attrgetter
 from typing import TypeAlias
 
 from rendezvous_raft import errors
@@ -519,14 +517,6 @@ class Subscriptions:
             )
             sequence = self._sequence_of(event.branch_id, feeds)
             self._publish(feeds, Change(opened, event.tag, sequence, {}))
-
-    def branches_opened(self, branches: list[Branch]) -> None:
-        """Does the same for branches of the state that were registered together."""
-        for template, alike in groupby(branches, attrgetter("template")):
-            regions = template.region_set.regions
-            if template.is_listed and (feeds := self._feeds_of(template.service, regions)):
-                for branch in alike:
-                    self._publish(feeds, Change(_opened(branch), branch.tag, branch.sequence, {}))
 
     def branch_closed(self, event: BranchClosed, revision: Revision) -> None:
         """Tells the subscribers of the regions where a branch was closed."""

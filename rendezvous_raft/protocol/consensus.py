@@ -150,27 +150,15 @@ class SnapshotPart:
 
 
 class Submitted(Protocol[_ResultT]):
-    """Commands that travel in one log entry and share a deadline."""
+    """A command that the engine has taken."""
 
     @property
-    def count(self) -> int:
-        """How many commands the engine has taken. At least one."""
-        ...
-
-    @property
-    def answer(self) -> asyncio.Future[list[_ResultT | None]]:
-        """The result of each command, or the error of all. A command that was left out has None.
-
-        A caller that gives up all commands cancels the future, or ends it with an error.
-        """
-        ...
-
-    def withdraw(self, place: int) -> None:
-        """Gives up one command. The engine leaves it out, unless it has been sent already."""
+    def answer(self) -> asyncio.Future[_ResultT]:
+        """The result or the error. A caller that gives up cancels the future, or fails it."""
         ...
 
     def reduce(self, command: Any) -> None:
-        """Puts a command with one part less in place of the only one, unless that has been sent."""
+        """Replaces the command by the same one with one part less, unless it has been sent."""
         ...
 
 
@@ -260,18 +248,16 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
 
     def submit(
         self,
-        commands: Sequence[_CommandT_contra],
+        command: _CommandT_contra,
         *,
         deadline_s: float,
         may_delay: bool = False,
         parts: int = 1,
     ) -> Submitted[_ResultT]:
-        """Proposes the first commands together: as many as an entry and the limits allow.
+        """Begins `propose` without blocking. Its errors come from the answer, or at once.
 
-        Does not block. The errors of `propose` come from the answer, or at once. An error that
-        comes at once concerns only the first command, and nothing was proposed.
-
-        With several `parts`, there is only one command, and it counts so often against the limits.
+        After an error that comes at once, nothing was proposed. A command that serves several
+        callers has as many `parts`, and counts so often against the limits.
         """
         ...
 

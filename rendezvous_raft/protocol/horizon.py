@@ -20,7 +20,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from rendezvous_raft.protocol.limits import GENERATED_ID
+from rendezvous_raft.protocol import limits
 
 AGE_MS = 3_600_000
 """How far the horizon lies back. A write must be committed within this time after it has begun."""
@@ -33,31 +33,10 @@ AFTER_NOTES = ">"
 """The ids of all notes, and no others, sort between these two."""
 HORIZON = "=horizon:"
 ORIGIN = "=origin:"
-DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
-"""Those of a ULID. They sort as their values do, so times can be compared as text."""
-ULID_LENGTH = 26
-TIME_LENGTH = 10
+DIGITS, ULID_LENGTH, TIME_LENGTH = limits.ULID_DIGITS, limits.ULID_LENGTH, limits.TIME_LENGTH
+as_digits = limits.as_digits
 
-_PAIRS = [first + second for first in DIGITS for second in DIGITS]
-_has_time = re.compile(GENERATED_ID).match
-
-
-def as_digits(number: int, length: int = TIME_LENGTH) -> str:
-    """Returns a number, such as a time in milliseconds, as a ULID has it.
-
-    Example:
-        >>> as_digits(33, 3)
-        '011'
-    """
-    digits = ""
-    for bits in range((length - 1) // 2 * 10, -1, -10):
-        digits += _PAIRS[number >> bits & 1023]
-    return digits[length % 2 :]
-
-
-def last_digits(number: int) -> str:
-    """Returns `as_digits(number, 4)`, in a third of the time."""
-    return _PAIRS[number >> 10 & 1023] + _PAIRS[number & 1023]
+_has_time = re.compile(limits.GENERATED_ID).match
 
 
 def split(branch_id: str) -> tuple[str, str]:
@@ -69,8 +48,7 @@ def split(branch_id: str) -> tuple[str, str]:
 
 def time_ms(text: str) -> int:
     """Returns the time of a horizon, or the time in an id that the SDK has made."""
-    digits = (split(text)[1] or text)[:TIME_LENGTH]
-    return sum(DIGITS.index(digit) << 5 * at for at, digit in enumerate(reversed(digits)))
+    return limits.ulid_time_ms(split(text)[1] or text)
 
 
 def superseded(notes: Sequence[str]) -> list[str]:

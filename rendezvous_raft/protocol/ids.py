@@ -3,38 +3,24 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from io import BytesIO
 
-from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
+from rendezvous_raft.protocol import limits
 
-_CROCKFORD = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
-_TO_DIGITS = _CROCKFORD.encode() * 8
+branch_prefix = limits.branch_prefix
+_TO_DIGITS = limits.ULID_DIGITS.encode() * 8
 """Turns a byte into the digit of its five lowest bits."""
-_ULID_LEN = 26
-_TIME_LEN = 10
-_RANDOM_LEN = _ULID_LEN - _TIME_LEN
+_RANDOM_LEN = limits.ULID_LENGTH - limits.TIME_LENGTH
 _IDS_PER_DRAW = 48
 """Each draw of random bytes is a system call, during which other threads take the GIL."""
 _CALLS_PER_DRAW = 8
 """A call for many ids draws the digits of so many such calls."""
-_FOREIGN = re.compile(ID_ALPHABET.replace("[", "[^", 1))
 
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-@lru_cache(maxsize=256)
-def branch_prefix(service: str) -> str:
-    """Returns what new branch ids of a service begin with. The rest of the id has no `-`.
-
-    Characters of the service that an id may not contain become `_`. A long service is cut.
-    """
-    return _FOREIGN.sub("_", service)[: ID_BYTES_MAX - _ULID_LEN - 1] + "-"
 
 
 class IdFactory:
@@ -51,7 +37,7 @@ class IdFactory:
     ) -> None:
         self._now_ms = now_ms
         self._chance = chance
-        self._time: tuple[int, str] = (0, "0" * _TIME_LEN)
+        self._time: tuple[int, str] = (0, limits.as_digits(0))
         self._drawn = 0, 0, BytesIO()
         """The millisecond and the process of the last draw, and its unused digits. The digits are
         valid only there and then, because a fork or an image of the machine has a copy."""
@@ -80,7 +66,7 @@ class IdFactory:
         last_ms, text = self._time
         now_ms = self._now_ms()
         if now_ms > last_ms:
-            text = _time_text(now_ms)
+            text = limits.as_digits(now_ms)
             self._time = (now_ms, text)
         drawn_ms, pid, unused = self._drawn
         length = count * _RANDOM_LEN
@@ -92,13 +78,3 @@ class IdFactory:
             digits = unused.read(length)
             self._drawn = now_ms, os.getpid(), unused
         return text, digits.decode()
-
-
-def _time_text(time_ms: int) -> str:
-    return _leading_digits(time_ms >> 10) + _CROCKFORD[time_ms >> 5 & 31] + _CROCKFORD[time_ms & 31]
-
-
-@lru_cache(maxsize=1)
-def _leading_digits(number: int) -> str:
-    """Returns all digits of a time but the last two. They change about once a second."""
-    return "".join([_CROCKFORD[number >> 5 * at & 31] for at in reversed(range(_TIME_LEN - 2))])

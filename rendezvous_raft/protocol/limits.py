@@ -6,16 +6,28 @@ the limit.
 `StateLimits` is part of the replicated state machine: every node of a cluster must use the same
 numbers, so they are constants. `NodeLimits` protects a single node and can be configured, within
 the bounds in `LIMIT_RANGES`.
+
+This module also defines the text of an id, including its ULID. The SDK writes that text, and the
+state machine reads it, so a change would alter replicated results.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
 ID_BYTES_MAX = 128
 """Bytes of a request or branch id. Fits a UUID, a ULID with a prefix, or a path."""
+ULID_DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
+"""They sort as their values do, so times can be compared as text."""
+ULID_LENGTH = 26
+TIME_LENGTH = 10
+"""The first digits of a ULID, which are the milliseconds since the epoch."""
+ULID_PATTERN = f"0[1-3][{ULID_DIGITS}]{{24}}"
+"""A ULID of the years 2004 to 2109. The cluster takes any other text for a chosen id."""
 GENERATED_ID = "-[0-7][0-9A-HJKMNP-TV-Z]{25}$"
 """Finds the end of an id that has a time. Python, SQL and MongoDB read it in the same way."""
 ID_ALPHABET = r"[A-Za-z0-9_.:/@-]"
@@ -279,3 +291,37 @@ class RaftTimers:
             election_min_s=max(lan.election_min_s, 5 * rtt_s),
             election_max_s=max(lan.election_max_s, 10 * rtt_s),
         )
+
+
+_DIGIT_PAIRS = [first + second for first in ULID_DIGITS for second in ULID_DIGITS]
+_TO_BASE_32 = bytes(
+    b"0123456789abcdefghijklmnopqrstuv?"[ULID_DIGITS.find(chr(byte))] for byte in range(256)
+)
+
+
+def as_digits(number: int, length: int = TIME_LENGTH) -> str:
+    """Returns a number, such as a time in milliseconds, as a ULID has it.
+
+    Example:
+        >>> as_digits(33, 3)
+        '011'
+    """
+    digits = ""
+    for bits in range((length - 1) // 2 * 10, -1, -10):
+        digits += _DIGIT_PAIRS[number >> bits & 1023]
+    return digits[length % 2 :]
+
+
+def ulid_time_ms(ulid: str) -> int:
+    """Returns the time that a ULID begins with. Raises `ValueError` for other characters."""
+    return int(ulid[:TIME_LENGTH].encode().translate(_TO_BASE_32) or b"0", 32)
+
+
+@lru_cache(maxsize=1_024)  # expiry asks for each branch
+def branch_prefix(service: str) -> str:
+    """Returns what new branch ids of a service begin with. The rest of the id has no `-`.
+
+    Characters of the service that an id may not contain become `_`. A long service is cut.
+    """
+    allowed = re.sub(ID_ALPHABET.replace("[", "[^", 1), "_", service)
+    return allowed[: ID_BYTES_MAX - ULID_LENGTH - 1] + "-"

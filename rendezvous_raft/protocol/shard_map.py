@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from rendezvous_raft.protocol.limits import ULID_LENGTH, ULID_PATTERN, as_digits
+
 HOME = "home"
 """The name of the first shard, which holds the map and never retires."""
 SHARD_MARK = "@shard."
@@ -23,10 +25,8 @@ SHARD_NAME_PATTERN = "[a-z][a-z0-9-]{0,31}"
 ANY_REQUEST = "01000000000000000000000000"
 """A ULID that no client generates. In a close, `request_id_in` of it names only the shard."""
 HINT_LENGTH = 3
-_DIGITS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
-_ULID = "0[1-3][0-9A-HJKMNP-TV-Z]{24}"
-_SHARDED_ID = re.compile(f"{_ULID}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})")
-_GENERATED_END = re.compile(f"-{_ULID}")
+_SHARDED_ID = re.compile(f"{ULID_PATTERN}{re.escape(SHARD_MARK)}({SHARD_NAME_PATTERN})")
+_GENERATED_END = re.compile(f"-{ULID_PATTERN}")
 
 
 def shard_of(request_id: str) -> str:
@@ -43,8 +43,7 @@ def request_id_in(shard: str, ulid: str) -> str:
 @lru_cache(maxsize=256)
 def hint_of(shard: str) -> str:
     """Returns what the ids of new branches in a shard end with. Not used for the home shard."""
-    checksum = zlib.crc32(shard.encode())
-    return "".join(_DIGITS[checksum >> 5 * at & 31] for at in range(HINT_LENGTH))
+    return as_digits(zlib.crc32(shard.encode()), HINT_LENGTH)[::-1]
 
 
 def with_hint(branch_id: str, request_id: str) -> str:
@@ -55,7 +54,7 @@ def with_hint(branch_id: str, request_id: str) -> str:
 
 def is_generated(branch_id: str) -> bool:
     """Returns whether a branch id is `<name>-<ULID>`. Any other may be in use in two shards."""
-    return _GENERATED_END.fullmatch(branch_id[-27:]) is not None
+    return _GENERATED_END.fullmatch(branch_id[-ULID_LENGTH - 1 :]) is not None
 
 
 class ShardState(enum.StrEnum):

@@ -1,13 +1,14 @@
 """Group commit: proposals that arrive together travel as one log entry.
 
-A proposal is one or more commands with one deadline and one answer. It is never split, so it is at
-most as large as an entry.
+A proposal is one command with a deadline and an answer. A command that serves several callers has
+as many parts, and the limits and counts of this module take each part as a command.
 
 When a batch leaves. Proposals are batched at the end of a loop iteration. The batch leaves at once
-if fewer than `entries_unpaced_max` entries are in flight and most of the clients that got the
-previous answers have sent their next command. Otherwise it waits for a short pause, because many
-small entries cost more than a few large ones. Between regions, each entry is in flight for a whole
-round trip. Up to `entries_in_flight_max` entries may therefore follow each other, at a slower pace.
+if fewer than `entries_unpaced_max` entries are in flight and the clients that got the previous
+answers have sent their next command: most of them together, or all of them one by one. Otherwise it
+waits for a short pause, because many small entries cost more than a few large ones. Between
+regions, each entry is in flight for a whole round trip. Up to `entries_in_flight_max` entries may
+therefore follow each other, at a slower pace.
 
 Proposals that nobody waits for leave with the next batch of others, or `entry_delay_ms_max` after
 the previous one. So the first one after a quiet time leaves at once. After a batch with several
@@ -26,61 +27,42 @@ sent again. Commands carry ids, so a command takes effect once even if it is in 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any
 
 from rendezvous_raft import errors
-from rendezvous_raft.protocol.consensus import HURRY_S, Clock, Submitted
+from rendezvous_raft.protocol.consensus import HURRY_S, Clock
 from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, NodeLimits
 
 ENTRY_PACE_S = 0.002
 ENTRY_PACE_PER_COMMAND_S = 0.0005
-"""The pause after an entry: a constant, plus a part that grows with the number of its commands and
-doubles while several entries are in flight. Each entry costs every node about a millisecond,
-whatever its size. Under load the pause therefore makes entries larger; with few clients it stays
-short. `entry_pace_ms_max` limits it."""
+"""The pause after an entry: a constant, plus a part that grows with the commands expected for the
+next one, and doubles while several entries are in flight. Each entry costs every node about a
+millisecond, whatever its size. Under load the pause therefore makes entries larger; with few
+clients it stays short. `entry_pace_ms_max` limits it."""
 TIMER_PRECISION_S = 0.001
 """Timers of uvloop may run this much too early."""
 
 
-ResultT = TypeVar("ResultT")
-
-
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """Encoded commands, the deadline of their clients, and their answer. Implements `Submitted`."""
+    """An encoded command, the deadline of its clients, and its answer. Implements `Submitted`."""
 
-    encoded: list[bytes]
-    """A command that was left out is empty."""
-    weight: int
-    """What it counts against the limits: its commands, or the parts of its only one."""
-    size_bytes: int
-    """Both without what was left out."""
+    encoded: bytes
+    parts: int
     deadline_s: float
-    answer: asyncio.Future[list[Any]]
+    answer: asyncio.Future[Any]
     encode: Callable[[Any], bytes]
     reduced: list[object] = field(default_factory=list)
-    """The replacements of the only command that the queue has not taken over yet."""
-    withdrawn: list[int] = field(default_factory=list)
-    """The places of the commands to leave out while the proposal is in the queue."""
+    """The replacements of the command that the queue has not taken over yet."""
     sendings: int = 0
     """How many of its sendings may be in a log."""
-
-    @property
-    def count(self) -> int:
-        """See `Submitted.count`."""
-        return len(self.encoded)
 
     @property
     def submitted(self) -> bool:
         """Whether it may be in a log."""
         return self.sendings > 0
-
-    def withdraw(self, place: int) -> None:
-        """See `Submitted.withdraw`."""
-        self.withdrawn.append(place)
 
     def reduce(self, command: object) -> None:
         """See `Submitted.reduce`."""
@@ -94,11 +76,11 @@ class Batch:
     sequence: int
     proposals: list[Proposal] = field(default_factory=list)
     count: int = 0
-    """The sum of their weights."""
+    """The sum of their parts."""
 
     def commands(self) -> list[bytes]:
         """Returns the encoded commands in their order."""
-        return [command for proposal in self.proposals for command in proposal.encoded if command]
+        return [proposal.encoded for proposal in self.proposals]
 
     def mark_sent(self) -> None:
         """Notes that the engine took the batch, which may be in a log from now on."""
@@ -158,6 +140,8 @@ class GroupCommit:
         """Whether the newest batch was full, so that proposals stayed in the queue."""
         self._seen = 0
         """How many commands were in the queue when `_may_send` was last called."""
+        self._expected = 1
+        """How many commands the queue has when each client that was last answered is back."""
         self._is_awaited = False
         """Whether somebody waits for a proposal in the queue."""
         self._hurried_until_s = float("-inf")
@@ -183,30 +167,20 @@ class GroupCommit:
 
     def submit(
         self,
-        commands: Iterable[Any],
+        command: Any,
         deadline_s: float,
         *,
         encode: Callable[[Any], bytes] = bytes,
         may_delay: bool = False,
         parts: int = 1,
     ) -> Proposal:
-        """Queues the first commands as one proposal. See `Replicator.submit`."""
-        limits, remaining = self._limits, map(encode, commands)
-        encoded = [next(remaining)]
-        size = len(encoded[0])
-        bytes_max = min(self._room_for(size, parts), limits.entry_bytes_max, COMMAND_BYTES_MAX)
-        count_max = min(limits.proposals_in_flight_max - self._count, limits.entry_commands_max)
-        for command in islice(remaining, count_max - 1):
-            if size + len(command) > bytes_max:
-                break
-            size += len(command)
-            encoded.append(command)
-        answer: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        proposal = Proposal(encoded, len(encoded) * parts, size, deadline_s, answer, encode)
+        """Queues a command. See `Replicator.submit`."""
+        encoded = encode(command)
+        self._check_room(len(encoded), parts)
+        answer = asyncio.get_running_loop().create_future()
+        proposal = Proposal(encoded, parts, deadline_s, answer, encode)
         self._waiting.append(proposal)
-        self._queued += proposal.weight
-        self._count += proposal.weight
-        self._bytes += size
+        self._count_queued(proposal, 1)
         if not may_delay or deadline_s < self._last_sent_s + 2 * self.delay_s:
             self._is_awaited = True
         if not self._scheduled and (self._delay is None or not self._may_delay()):
@@ -214,8 +188,8 @@ class GroupCommit:
         self._watch_deadlines()
         return proposal
 
-    def _room_for(self, size: int, parts: int) -> int:
-        """Returns how many bytes may be queued. Raises if a command of this size may not."""
+    def _check_room(self, size: int, parts: int) -> None:
+        """Raises `LimitExceeded` or `Overloaded` unless a command of this size may be queued."""
         if size > COMMAND_BYTES_MAX:
             raise errors.LimitExceeded(
                 f"the command has {size} bytes, the limit is {COMMAND_BYTES_MAX};"
@@ -227,10 +201,14 @@ class GroupCommit:
         bytes_max = self._limits.proposal_bytes_in_flight_max
         room = bytes_max - self._bytes
         if room < size:  # the commands whose callers have given up do not count
-            room = bytes_max - sum(p.size_bytes for p in self._proposals() if not p.answer.done())
+            room = bytes_max - sum(len(p.encoded) for p in self._proposals() if not p.answer.done())
         if room < size:
             raise _overloaded("proposal_bytes_in_flight_max")
-        return room
+
+    def _count_queued(self, proposal: Proposal, sign: int) -> None:
+        self._queued += sign * proposal.parts
+        self._count += sign * proposal.parts
+        self._bytes += sign * len(proposal.encoded)
 
     def _proposals(self) -> list[Proposal]:
         return [*self._waiting, *(p for b in self._in_flight.values() for p in b.proposals)]
@@ -238,36 +216,24 @@ class GroupCommit:
     def _release(self, proposals: Sequence[Proposal]) -> None:
         """Makes room for others, when proposals are neither in the queue nor in flight any more."""
         for proposal in proposals:
-            self._count -= proposal.weight
-            self._bytes -= proposal.size_bytes
+            self._count -= proposal.parts
+            self._bytes -= len(proposal.encoded)
 
     def _is_wanted(self, proposal: Proposal) -> bool:
         """Takes from a queued proposal what its callers have given up. Returns whether any remains.
 
         So a command that was cancelled before it was sent has no effect (G7).
         """
-        encoded, weight = proposal.encoded, proposal.weight
         if proposal.answer.done():
-            encoded[:], weight = [b""] * len(encoded), 0
-        elif proposal.reduced:
-            encoded[0] = proposal.encode(proposal.reduced[-1])
-            weight -= len(proposal.reduced)
-        elif proposal.withdrawn:
-            for place in proposal.withdrawn:
-                encoded[place] = b""
-            weight = sum(map(bool, encoded))
-        else:
-            return True
-        proposal.reduced.clear()
-        proposal.withdrawn.clear()
-        self._release([proposal])
-        self._queued += weight - proposal.weight
-        proposal.weight, proposal.size_bytes = weight, sum(map(len, encoded))
-        self._count += weight
-        self._bytes += proposal.size_bytes
-        if not weight:
-            proposal.answer.cancel()
-        return weight > 0
+            self._count_queued(proposal, -1)
+            return False
+        if proposal.reduced:
+            self._count_queued(proposal, -1)
+            proposal.encoded = proposal.encode(proposal.reduced[-1])
+            proposal.parts -= len(proposal.reduced)
+            proposal.reduced.clear()
+            self._count_queued(proposal, 1)
+        return True
 
     def wake(self) -> None:
         """Sends waiting proposals at the end of this loop iteration."""
@@ -300,15 +266,15 @@ class GroupCommit:
                 return False
         in_flight = len(self._in_flight)
         arrived, self._seen = self._queued - self._seen, self._queued
-        per_command_s = ENTRY_PACE_PER_COMMAND_S
+        size, per_command_s = max(self._last_size, self._expected), ENTRY_PACE_PER_COMMAND_S
         if in_flight >= self._limits.entries_in_flight_max:
             return False
         if in_flight >= self._limits.entries_unpaced_max:
             per_command_s *= 2
-        elif self._was_full or 2 * arrived >= self._last_size:
+        elif self._was_full or 2 * arrived >= size or self._queued >= size:
             return True
         pace_max_s = self._limits.entry_pace_ms_max / 1000
-        pace_s = min(ENTRY_PACE_S + per_command_s * self._last_size, pace_max_s)
+        pace_s = min(ENTRY_PACE_S + per_command_s * size, pace_max_s)
         wait_s = self._last_sent_s + pace_s - self._clock.monotonic_s()
         if wait_s <= 0:
             return True
@@ -336,12 +302,12 @@ class GroupCommit:
         for proposal in self._waiting:
             if self._is_wanted(proposal):
                 if batch.proposals and (
-                    batch.count + proposal.weight > self._limits.entry_commands_max
-                    or size + proposal.size_bytes > self._limits.entry_bytes_max
+                    batch.count + proposal.parts > self._limits.entry_commands_max
+                    or size + len(proposal.encoded) > self._limits.entry_bytes_max
                 ):
                     break
-                size += proposal.size_bytes
-                batch.count += proposal.weight
+                size += len(proposal.encoded)
+                batch.count += proposal.parts
                 batch.proposals.append(proposal)
             taken += 1
         del self._waiting[:taken]
@@ -361,13 +327,12 @@ class GroupCommit:
         if batch is None:
             return
         self._release(batch.proposals)
-        if len(answers) != (count := len(batch.commands())):
-            raise ValueError(f"{len(answers)} results for {count} commands")
-        results = iter(answers)
-        for proposal in batch.proposals:
-            own = [next(results) if command else None for command in proposal.encoded]
+        self._expected = self._queued + batch.count
+        if len(answers) != len(batch.proposals):
+            raise ValueError(f"{len(answers)} results for {len(batch.proposals)} commands")
+        for proposal, answer in zip(batch.proposals, answers, strict=True):
             if not proposal.answer.done():
-                proposal.answer.set_result(own)
+                proposal.answer.set_result(answer)
         self.wake()
 
     def returned(self, sequence: int) -> None:
@@ -451,12 +416,6 @@ class GroupCommit:
             )
         else:
             proposal.answer.set_exception(self._why_waiting())
-
-
-async def only_result(submitted: Submitted[ResultT]) -> ResultT:
-    """Blocks until a single command has been applied on this node, and returns its result."""
-    (result,) = await submitted.answer
-    return cast("ResultT", result)
 
 
 def _overloaded(limit: str) -> errors.Overloaded:

@@ -24,7 +24,7 @@ from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MemberConfig, Membership, MembershipChange
 from rendezvous_raft.replication.backup import back_up
 from rendezvous_raft.replication.entries import encode_entry
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.replication.machines import (
     CodecError,
     CommandT,
@@ -113,23 +113,16 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
         self, command: CommandT, *, deadline_s: float, may_delay: bool = False
     ) -> ResultT:
         """See `Replicator.propose`."""
-        return await only_result(
-            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
-        )
+        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay).answer
 
     def submit(
-        self,
-        commands: Sequence[CommandT],
-        *,
-        deadline_s: float,
-        may_delay: bool = False,
-        parts: int = 1,
+        self, command: CommandT, *, deadline_s: float, may_delay: bool = False, parts: int = 1
     ) -> Submitted[ResultT]:
         """See `Replicator.submit`."""
         if self._halted:
             raise errors.NotReady(f"the node has halted: {self._halted}")
         return self._commits.submit(
-            commands, deadline_s, encode=self._kind.encode_command, may_delay=may_delay, parts=parts
+            command, deadline_s, encode=self._kind.encode_command, may_delay=may_delay, parts=parts
         )
 
     async def read_barrier(self, *, deadline_s: float) -> None:

@@ -32,7 +32,6 @@ from rendezvous_raft.protocol.markers import (
     stream_key,
 )
 from rendezvous_raft.shims.branch_list import advise
-from rendezvous_raft.shims.redis_replies import expect_usual_replies
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
 
 STREAM_ENTRIES_MAX = 10_000
@@ -209,11 +208,7 @@ class AsyncRedisShim:
     ) -> str:
         """See `RedisShim.write`."""
         transaction = self._store.pipeline()
-        if options or type(transaction) is not redis.asyncio.client.Pipeline:
-            transaction.set(key, value, **options)
-        else:  # the same command, without the checks of all the options
-            transaction.execute_command("SET", key, value)
-            expect_usual_replies(transaction)
+        transaction.set(key, value, **options)
         return (await self.execute(transaction, branch_id=branch_id))[0]
 
     async def execute(

@@ -37,7 +37,7 @@ from rendezvous_raft.server.api.drain import DrainSignal
 from rendezvous_raft.server.api.failures import FailureReporter
 from rendezvous_raft.server.api.health import HealthChecks
 from rendezvous_raft.server.api.rpcs import Call, RpcHandlers
-from rendezvous_raft.server.api.series import Series, calls_of
+from rendezvous_raft.server.api.series import calls_of, item_of
 from rendezvous_raft.testing.clock import ServerClock, SkippingLoop
 from rendezvous_raft.types import NodeName, Region
 
@@ -290,11 +290,8 @@ class InProcessNode:
 
     async def _report_items(self, batch: pb.ExecuteRequest, call: Call) -> pb.ExecuteRequest:
         """Reports each call of a batch. Answers those that must fail, and returns the others."""
-        items: list[pb.ExecuteItem] = []
-        for one in calls_of(deepcopy(batch), self.node.limits):  # it changes its argument
-            items += map(one.item, range(len(one.sequences))) if isinstance(one, Series) else [one]
         passed, failed = [], []
-        for item in items:
+        for item in map(item_of, calls_of(deepcopy(batch))):  # it changes its argument
             try:
                 if name := item.WhichOneof("operation"):
                     self._on_call(name, getattr(item, name))

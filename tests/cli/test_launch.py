@@ -9,13 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from rendezvous_raft.__main__ import OPTIONS_WITH_VALUES
-from rendezvous_raft.cli import launch, session, without_click
+from rendezvous_raft.cli import without_click
 from rendezvous_raft.cli.app import app
-from rendezvous_raft.cli.doctor import doctor
-from rendezvous_raft.cli.init import init
-from rendezvous_raft.cli.run import run
 
 RULES = '[[redis]]\nservice = "posts"\npatterns = ["post:*"]\nregions = ["eu"]\n'
 EXTRAS = ["click", "rich", "pydantic", "structlog", "aiohttp", "cryptography", "msgpack"]
@@ -50,12 +48,56 @@ def rendezvous(click: str, *words: str, **variables: str) -> subprocess.Complete
     )
 
 
-def test_both_parsers_have_the_same_options() -> None:
-    for command in (run, init, doctor):
-        options = {name for one in command.params for name in one.opts if name.startswith("-")}
-        parser = getattr(without_click, f"_{command.name}_parser")()
-        assert set(parser._option_string_actions) == options | {"-h", "--help"}
-    assert launch.DEFAULT_ENDPOINTS == session.DEFAULT_ENDPOINTS
+@pytest.mark.parametrize(
+    ("line", "variables"),
+    [
+        ("run true", {}),
+        ("run --observe --rules ~/a --region=eu --tls-ca c -- sh -c x --quiet", {"REGION": "us"}),
+        ("run true", {"RUN_OBSERVE": "yes", "AUTO_RULES": "a", "RUN_RULES": "b", "QUIET": "1"}),
+        ("init a --standalone b --server x,y --server z c -o JSON", {"INIT_PATTERNS": "w"}),
+        ("init a --cookie --fresh", {"INIT_PATTERNS": "x y", "INIT_APPLY_SCHEMA": "on"}),
+        ("doctor", {"DOCTOR_CONFIG": "c", "DOCTOR_TIMEOUT": "1m", "ENDPOINTS": "a:1, b:2"}),
+        ("doctor a --primary s=x,y b --timeout 1 --timeout 5ms --no-color", {"OUTPUT": "jsonl"}),
+    ],
+)
+def test_both_parsers_read_the_same_values(line, variables, monkeypatch):
+    name, *words = line.split()
+    read = []
+
+    def note(command, session):
+        shared = session.endpoints, session.tls, session.output, session.quiet, session.no_color
+        read.append((vars(command) | {"given": command.given & {"config", "rules"}}, shared))
+        return 7
+
+    monkeypatch.setattr(without_click._command(name), "execute", note)
+    monkeypatch.setattr(without_click._command(name), "uses_cluster", lambda _: False)
+    for variable, value in variables.items():
+        monkeypatch.setenv(f"RENDEZVOUS_{variable}", value)
+    assert CliRunner().invoke(app, line).exit_code == without_click.execute(name, words) == 7
+    assert read[0] == read[1]
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "text"),
+    [
+        ("init --help", 0, "Use no cluster"),
+        ("init --standalone", 2, "required: [REGION=]PRIMARY_URL\n"),
+        ("run --", 2, "name the command"),
+        ("run --endpoints , missing", 2, "--endpoints (give at least one"),
+        ("doctor --timeout redis://:secret@127.0.0.1:1", 2, "invalid --timeout"),
+        ("doctor -o xml", 2, '--output (must be "table" or'),
+    ],
+)
+def test_help_and_mistakes_without_click(line, status, text, capsys):
+    name, *words = line.split()
+    with pytest.raises(SystemExit, match=str(status)):
+        without_click.execute(name, words)
+    printed = "".join(capsys.readouterr())
+    assert text in printed
+    assert "secret" not in printed
+
+
+def test_the_entry_point_knows_the_options_before_a_command() -> None:
     before = {name for option in app.params if not option.is_flag for name in option.opts}
     assert before == OPTIONS_WITH_VALUES
 

@@ -75,11 +75,11 @@ class Stream:
 
     @property
     def queued(self):
-        return [proposal.weight for proposal in self.engine._commits._waiting]
+        return [proposal.parts for proposal in self.engine._commits._waiting]
 
     @property
     def kinds(self):
-        encoded = [one for waiting in self.engine._commits._waiting for one in waiting.encoded]
+        encoded = [waiting.encoded for waiting in self.engine._commits._waiting]
         return [type(decode_command(one)).__name__ for one in encoded]
 
     @property

@@ -144,6 +144,22 @@ async def test_a_series_has_one_command_and_one_result_for_each_log_entry(stream
     assert [one.series for one in stream.results.values()] == [[*range(30)], [*range(30, 50)]]
 
 
+async def test_different_series_and_items_share_a_command_but_no_result(stream):
+    calls = numbered(7)
+    (posts,), (likes,) = as_series([POST], calls[:3]), as_series([LIKE], calls[3:6])
+    likes.series.sequences[:] = [3, 4, 5]
+    *_, single = as_items([LIKE], calls)
+    await stream.send(posts, likes, single)
+    assert stream.queued == [7]
+    await stream.commit()
+    assert [one.series for one in stream.results.values()] == [[0, 1, 2], [3, 4, 5], []]
+    stored = stream.engine.state.state.branches.values()
+    assert [one.service for one in stored] == ["post"] * 3 + ["like"] * 4
+    assert [(one.branch_id, one.revision) for one in answers(stream, calls).values()] == [
+        (one.branch_id, one.revision) for one in stored
+    ]
+
+
 async def test_a_series_keeps_its_place_among_other_writes(stream):
     request = pb.ExecuteItem(sequence=90, register_request={"request_id": "r1"})
     close = pb.ExecuteItem(sequence=91, close_branch={"close": {"branch_id": "b1", "region": "eu"}})

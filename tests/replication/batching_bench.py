@@ -12,7 +12,7 @@ from chaos.benches.virtual_time import now_s, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core.results import Applied, Nothing
 from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.types import Revision
 
 Proposing = asyncio.Task[Applied]
@@ -50,7 +50,7 @@ class Bench:
         deadline_s = now_s() + seconds
 
         async def call():
-            return await only_result(self.commits.submit([encoded], deadline_s, **options))
+            return await self.commits.submit(encoded, deadline_s, **options).answer
 
         return asyncio.get_running_loop().create_task(call())
 

@@ -152,18 +152,33 @@ async def test_callers_who_are_all_back_at_once_wait_for_nothing() -> None:
         call.cancel()
 
 
+@pytest.mark.parametrize("count", [7, 8])
 @in_virtual_time
-async def test_callers_who_come_back_one_by_one_travel_together() -> None:
+async def test_callers_who_come_back_one_by_one_travel_together(count: int) -> None:
     bench = Bench()
     calls = [bench.propose(bytes([number])) for number in range(8)]
     await settle()
     bench.apply(bench.batches[0])
-    for number in range(8):
-        calls.append(await bench.on_its_way(bytes([number])))
+    for number in range(count):
         await advance(0.0005)
-    assert [len(commands) for commands in bench.taken] == [8]
+        assert len(bench.taken) == 1
+        calls.append(await bench.on_its_way(bytes([number])))
+    assert len(bench.taken) == (2 if count == 8 else 1), "the last caller ends the pause"
     await advance(0.01)
-    assert [len(commands) for commands in bench.taken] == [8, 8]
+    assert [len(commands) for commands in bench.taken] == [8, count]
+    for call in calls:
+        call.cancel()
+
+
+@in_virtual_time
+async def test_a_small_entry_does_not_split_up_the_callers_behind_it() -> None:
+    bench = Bench()
+    calls = [bench.propose() for _ in range(2)]
+    await settle()
+    calls += [await bench.on_its_way() for _ in range(6)]
+    bench.apply(bench.batches[0])
+    calls += [await bench.on_its_way() for _ in range(2)]
+    assert [len(commands) for commands in bench.taken] == [2, 8]
     for call in calls:
         call.cancel()
 
@@ -355,7 +370,7 @@ async def test_commands_that_nobody_waits_for_share_an_entry():
     assert not any(call.done() for call in calls)
     bench.apply(bench.batches[1])
     await asyncio.gather(*calls)
-    bench.commits.submit([b"4"], now_s() + 10, may_delay=True)
+    bench.commits.submit(b"4", now_s() + 10, may_delay=True)
     await advance(0.085)
     assert len(bench.taken) == 2, "after an entry with several commands, the delay is doubled"
     await advance(0.015)
@@ -398,9 +413,9 @@ async def test_no_command_is_delayed_near_its_deadline():
 async def test_a_command_with_parts_counts_each_until_it_is_reduced():
     bench = Bench(proposals_in_flight_max=5)
     commits, deadline_s = bench.commits, now_s() + 10
-    proposal = commits.submit([b"abcd"], deadline_s, parts=4)
+    proposal = commits.submit(b"abcd", deadline_s, parts=4)
     with pytest.raises(errors.Overloaded):
-        commits.submit([b"ef"], deadline_s, parts=2)
+        commits.submit(b"ef", deadline_s, parts=2)
     proposal.reduce(b"abc")
     proposal.reduce(b"ab")
     await settle()
@@ -413,5 +428,5 @@ async def test_a_command_with_parts_counts_each_until_it_is_reduced():
     await settle()
     assert (bench.taken[2], len(commits)) == ([b"a"], 1)
     bench.apply(bench.batches[2])
-    assert len(await proposal.answer) == 1
+    assert (await proposal.answer).revision == 1
     assert (len(commits), commits._queued, commits._bytes) == (0, 0, 0)

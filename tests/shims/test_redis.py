@@ -16,7 +16,6 @@ from original import LAYOUTS, close_as_original
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
-from redis.utils import HIREDIS_AVAILABLE
 
 from rendezvous_raft import Client
 from rendezvous_raft.lab.stores.redis import RedisStore
@@ -81,22 +80,14 @@ async def test_an_asyncio_shim_does_the_same(
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("is_text", [False, True])
-async def test_usual_replies_are_taken_in_one_step_and_others_by_the_driver(
-    redis_server, rendezvous_server, monkeypatch, protocol, is_text
+async def test_an_asyncio_shim_reads_all_replies_and_raises_the_error_of_a_marker(
+    redis_server, rendezvous_server, protocol, is_text
 ):
     client, service = rendezvous_server.async_client("eu"), f"replies-{protocol}-{is_text}"
     options = {"protocol": protocol, "decode_responses": is_text, "max_connections": 1}
     async with redis.asyncio.Redis.from_url(redis_server.url, **options) as store, client.request():
-        posts, reads = AsyncRedisShim(client, store, service, regions=["eu"]), []
-        await store.ping()
-        read = redis.asyncio.Connection.read_response
-        monkeypatch.setattr(
-            redis.asyncio.Connection,
-            "read_response",
-            lambda *arguments, **options: reads.append(1) or read(*arguments, **options),
-        )
+        posts = AsyncRedisShim(client, store, service, regions=["eu"])
         await posts.write("replies", "small")
-        assert len(reads) == (5 if HIREDIS_AVAILABLE else 1)
         await posts.write("replies", "x" * 5_000_000)  # the first reply comes before the others
         assert await store.strlen("replies") == 5_000_000
         await store.set(stream_key(service), "no stream")
@@ -113,7 +104,7 @@ async def test_the_feed_reads_any_entries(redis_server, protocol):
         for name in expected:
             more = {"note": "x\r\n" * 100_000} if name == "b700" else {}
             entries.xadd(stream_key(service), {**more, "branch": name})
-            if name in ("b100", "b800"):  # in a usual answer, and in one for the driver
+            if name in ("b100", "b800"):
                 entries.xadd(stream_key(service), {"branch": b"\xff"})
         await entries.execute()
     probe, found = RedisProbe([f"{redis_server.url}?protocol={protocol}"]), []

@@ -8,7 +8,7 @@ import pytest
 
 from rendezvous_raft import AsyncClient, Client, Overloaded, RendezvousError
 from rendezvous_raft.context import Session, session
-from rendezvous_raft.core import batches
+from rendezvous_raft.server.api.series import Series
 from rendezvous_raft.testing import TestServer, server
 
 
@@ -29,8 +29,8 @@ def test_only_the_default_registers_a_private_write_at_once(options, monkeypatch
 async def test_calls_share_a_command_but_are_recorded_and_fail_alone(
     rendezvous_server, monkeypatch
 ):
-    client, series, repeat = rendezvous_server.async_client(), [], batches.repeat
-    monkeypatch.setattr(batches, "repeat", lambda *given: series.append(given) or repeat(*given))
+    client, series, read = rendezvous_server.async_client(), [], Series.registration
+    monkeypatch.setattr(Series, "registration", lambda *given: series.append(given) or read(*given))
 
     async def register(names):
         calls = (client.register_branch("s", request_id=one, branch_id=one) for one in names)

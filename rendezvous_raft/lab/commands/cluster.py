@@ -155,7 +155,13 @@ def path(
     )
 
 
-@_command("throughput", "throughput --outstanding 64 --regions 2,100", "throughput --evaluation")
+@_command("throughput --load all", "throughput --regions 2,100", "throughput --evaluation")
+@click.option(
+    "--load",
+    type=click.Choice(("all", *capacity.LOADS)),
+    multiple=True,
+    help="Send the calls of this kind of callers to a follower. Repeatable. See docs/benchmark.md.",
+)
 @_number("--outstanding", (1, 64, 1_000), OUTSTANDING_MAX, "Calls in progress.")
 @_number("--regions", (2,), StateLimits().regions_per_branch_max, "Regions of each branch.")
 @_number("--datastores", (1,), BRANCHES_PER_CALL_MAX, "Branches in each call.")
@@ -163,7 +169,7 @@ def path(
 @_number("--processes", 1, 64, "Processes that share the load.")
 @_duration("3s")
 @click.option("--unary", is_flag=True, help="Send unary calls, and also to an empty gRPC handler.")
-@click.option("--compare", type=click.Choice(("etcd",)), help="Also measure Put, from h2load.")
+@click.option("--compare", type=click.Choice(("etcd",)), help="Also measure etcd. Needs h2load.")
 @click.option(
     "--evaluation",
     is_flag=True,
@@ -171,6 +177,7 @@ def path(
 )
 def throughput(
     *,
+    load: Sequence[str],
     outstanding: Sequence[int],
     regions: Sequence[int],
     datastores: Sequence[int],
@@ -182,12 +189,22 @@ def throughput(
     evaluation: bool,
     output_dir: Path,
 ) -> None:
-    """Measure registrations through the SDK.
+    """Measure registrations, and different kinds of callers.
 
-    Measures every combination of the numbers. Each call registers a new request at the leader.
+    Without --load, measures every combination of the numbers. Each call then registers a new
+    request at the leader, and the calls differ only in their ids, which is the best case.
     """
-    shape = ("outstanding", "regions", "datastores", "open_requests", "unary", "compare")
-    if evaluation and _is_given(*shape):
+    shape = ("outstanding", "regions", "datastores", "open_requests", "unary")
+    if load:
+        if _is_given(*shape, "processes", "evaluation"):
+            raise click.UsageError("--load has its own numbers; add only --duration or --compare")
+        names = [name for name in capacity.LOADS if {name, "all"} & {*load}]
+        needs_h2load = compare or any(capacity.LOADS[name].sender == "h2load" for name in names)
+        programs = ["etcd"] * bool(compare) + ["h2load"] * bool(needs_h2load)
+        options = {"names": names, "seconds": duration, "etcd": bool(compare)}
+        _run(capacity.measure_loads, output_dir, programs, **options)
+        return
+    if evaluation and _is_given(*shape, "compare"):
         raise click.UsageError("--evaluation has its own loads; add only --duration or --processes")
     if max(regions) * max(datastores) > REGIONS_PER_CALL_MAX:
         raise click.UsageError(

@@ -36,7 +36,7 @@ from rendezvous_raft.protocol.membership import (
     RemoveMember,
 )
 from rendezvous_raft.replication.entries import encode_entry, read_entry
-from rendezvous_raft.replication.group_commit import Batch, GroupCommit, only_result
+from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.replication.machines import (
     CodecError,
     CommandT,
@@ -483,17 +483,10 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         self, command: CommandT, *, deadline_s: float, may_delay: bool = False
     ) -> ResultT:
         """See `Replicator.propose`."""
-        return await only_result(
-            self.submit((command,), deadline_s=deadline_s, may_delay=may_delay)
-        )
+        return await self.submit(command, deadline_s=deadline_s, may_delay=may_delay).answer
 
     def submit(
-        self,
-        commands: Sequence[CommandT],
-        *,
-        deadline_s: float,
-        may_delay: bool = False,
-        parts: int = 1,
+        self, command: CommandT, *, deadline_s: float, may_delay: bool = False, parts: int = 1
     ) -> Submitted[ResultT]:
         """See `Replicator.submit`."""
         if self._condition.halted is not None:
@@ -503,7 +496,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
             raise self._why_proposals_wait()
         may_delay = may_delay and self._kind.may_delay(self.state)
         return self._commits.submit(
-            commands, deadline_s, encode=self._kind.encode_command, may_delay=may_delay, parts=parts
+            command, deadline_s, encode=self._kind.encode_command, may_delay=may_delay, parts=parts
         )
 
     @property

@@ -7,8 +7,8 @@ ready, and all results of one turn of the event loop share a message. If the nod
 with an error, it first sends the result of every item that it had begun. A write without a result
 therefore did not happen, and its client can send it to another node at once.
 
-The calls of a series (`series.py`) also share one item and one result, while nothing sets one of
-them apart.
+Each call of a series (`series.py`) is an item like any other. The calls share their validation, and
+one result if they all end alike.
 
 The node stops reading a stream that has too many writes in progress, or too many unread results.
 Items that block do not count there, because the item that ends them may come later on the same
@@ -20,9 +20,9 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
@@ -38,7 +38,7 @@ from rendezvous_raft.server.access.permits import cut_off
 from rendezvous_raft.server.api.failures import status_of
 from rendezvous_raft.server.api.fields import check_count, duration_s
 from rendezvous_raft.server.api.rpcs import MALFORMED, Call, WaitSteps, WriteSteps, check_size
-from rendezvous_raft.server.api.series import Series, calls_of
+from rendezvous_raft.server.api.series import SentCall, Series, calls_of, item_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -72,7 +72,9 @@ class _Operation:
 class _Item(Call):
     """An item from its start until it has a result. It is the call that its method sees."""
 
-    __slots__ = ("asked", "began_s", "blocks", "operation", "place", "request", "weight", "work")
+    __slots__ = (
+        "asked", "began_s", "blocks", "operation", "place", "request", "series", "weight", "work",
+    )  # fmt: skip
 
     sequence: int  # pyright: ignore[reportIncompatibleVariableOverride]
     operation: _Operation
@@ -87,6 +89,8 @@ class _Item(Call):
     work: asyncio.Task[None] | Waiter | Write | None
     place: int | None
     """Its place in the write that it shares with others."""
+    series: Series | None
+    """The series in which it has arrived, if that is uniform."""
 
 
 @dataclass(slots=True, eq=False)
@@ -182,8 +186,6 @@ class ExecuteStream:
         """The running items. A client that uses a number twice can only cancel the later item."""
         self._gathered: list[_Item] = []
         """The registrations that the reader proposes together, before it awaits anything."""
-        self._folded: dict[_Item, tuple[Series, list[_Item]]] = {}
-        """The running items that stand for a series, each with the list of its write's items."""
         self._began_s = 0.0
         """When the reader began to work on its present items, for their durations."""
         self._uncounted: dict[tuple[_Operation, float], int] = {}
@@ -240,8 +242,6 @@ class ExecuteStream:
         """Cancels the items, except for those that only the delay has kept from the log."""
         reader.cancel()
         cancelled, orphans = [reader], self._method.orphans
-        for item in list(self._folded):
-            self._unfold(item)
         for item in list(self._running):
             task = item.work if isinstance(item.work, asyncio.Task) else None
             if not item.may_delay:
@@ -260,10 +260,11 @@ class ExecuteStream:
                 raise InvalidArgument("a batch cannot be parsed")
             # Too many items end the stream: one failure per item would cost the node far more than
             # the items cost the client.
-            calls = calls_of(batch, self._method.limits)
+            calls = calls_of(batch)
             check_count(len(batch.cancelled), "cancelled", count_max=BRANCHES_PER_CALL_MAX)
-            if batch.cancelled:
-                self._cancel_numbers(dict.fromkeys(batch.cancelled))
+            for sequence in batch.cancelled[:]:
+                if (item := self._by_sequence.get(sequence)) is not None:
+                    self._cancel(item)
             if batch.hurry:
                 self._method.hurry()
                 if shards is not None:
@@ -274,10 +275,7 @@ class ExecuteStream:
             await asyncio.sleep(0)
 
     async def _begin_all(
-        self,
-        calls: list[pb.ExecuteItem | Series],
-        batch: pb.ExecuteRequest,
-        shards: ShardView | None,
+        self, calls: list[SentCall], batch: pb.ExecuteRequest, shards: ShardView | None
     ) -> None:
         """Begins the items of one message. Writes are proposed in the order of their items."""
         method, timeout_s, refusal = self._method, 0.0, None
@@ -286,15 +284,12 @@ class ExecuteStream:
         except InvalidArgument as fault:
             refusal = method.reporter.for_client(fault, method="Execute")
         now_s, self._began_s = method.clock.monotonic_s(), time.perf_counter()
-        calls.reverse()
-        while calls:
+        for call in calls:
             if self._weight >= self._weight_max:
                 await self._wait_for_room()
-            if isinstance(message := calls.pop(), Series):
-                await self._let_earlier_writes_begin()
-                if refusal is not None or not self._begin_series(message, shards, now_s, timeout_s):
-                    calls += map(message.item, reversed(range(len(message.sequences))))
+            if isinstance(call, tuple) and self._gather_like_last(*call):
                 continue
+            message = item_of(call)
             operation = method.operations.get(message.WhichOneof("operation"))
             if refusal is not None or operation is None:
                 self._refuse(message.sequence, refusal or _without_operation())
@@ -303,9 +298,12 @@ class ExecuteStream:
             if shards and not shards.is_own(request):
                 operation = method.routed[operation.kind]
             if self._has_new_task and operation.rpc.steps:
-                await self._let_earlier_writes_begin()
+                self._propose_gathered()
+                self._has_new_task = False
+                await asyncio.sleep(0)  # lets the earlier writes begin
             item = self._admit(message, operation, request, now_s, timeout_s)
             if item is not None:
+                item.series = call[0] if isinstance(call, tuple) and call[0].is_uniform else None
                 self._begin(item, now_s)
         self._propose_gathered()
 
@@ -326,12 +324,6 @@ class ExecuteStream:
             await self._room.wait()
         self._began_s = time.perf_counter()
 
-    async def _let_earlier_writes_begin(self) -> None:
-        self._propose_gathered()
-        if self._has_new_task:
-            self._has_new_task = False
-            await asyncio.sleep(0)
-
     def _admit(
         self,
         message: pb.ExecuteItem,
@@ -349,21 +341,28 @@ class ExecuteStream:
         else:
             weight, may_delay = _weight_of(kind, request), message.may_delay
             blocks = request.HasField("await_registration")
-        if not blocks:
-            self._weight += weight
-        elif weight and self._blocking_weight >= self._weight_max:
+        if blocks and weight and self._blocking_weight >= self._weight_max:
             self._refuse(sequence, _too_many_blocked(self._weight_max))
             return None
-        else:
-            self._blocking_weight += weight
         timeout_s = min(message.timeout_ms / 1000 or timeout_s, operation.rpc.duration_max_s)
         deadline_s = min(now_s + timeout_s, call.deadline_s)
+        item = self._add(sequence, operation, deadline_s, weight, blocks=blocks)
+        item.request, item.may_delay = request, may_delay
+        return item
+
+    def _add(
+        self, sequence: int, operation: _Operation, deadline_s: float, weight: int, *, blocks: bool
+    ) -> _Item:
+        call = self._call
         item = _Item(call.context, deadline_s, call.id_source, sequence, call.permit)
-        item.operation, item.request, item.may_delay = operation, request, may_delay
-        item.weight, item.blocks, item.began_s = weight, blocks, self._began_s
-        item.work = item.place = None
+        item.operation, item.weight, item.blocks = operation, weight, blocks
+        item.began_s, item.work, item.place = self._began_s, None, None
         self._running[item] = None
         self._by_sequence[sequence] = item
+        if blocks:
+            self._blocking_weight += weight
+        else:
+            self._weight += weight
         return item
 
     # Registrations
@@ -379,6 +378,18 @@ class ExecuteStream:
             if abs(item.deadline_s - first_s) > DEADLINE_SPREAD / 2 * (first_s - now_s):
                 self._propose_gathered()
         self._gathered.append(item)
+
+    def _gather_like_last(self, series: Series, place: int) -> bool:
+        """Gathers a call if the checks of the last gathered one hold for it, or returns False."""
+        last, permit = self._gathered[-1] if self._gathered else None, self._call.permit
+        if last is None or last.series is not series or (permit and not permit.registers_freely):
+            return False
+        sequence = series.sequences[place]
+        item = self._add(sequence, last.operation, last.deadline_s, last.weight, blocks=False)
+        item.request, item.may_delay, item.series = last.request, last.may_delay, series
+        item.asked = series.registration(place, last.asked)
+        self._gathered.append(item)
+        return True
 
     def _propose_gathered(self) -> None:
         if not self._gathered:
@@ -403,84 +414,25 @@ class ExecuteStream:
 
     def _end_write(self, items: list[_Item], steps: WriteSteps, write: Write, _: object) -> None:
         try:
-            if items[0] in self._folded and self._end_series(items[0], steps, write):
-                return
-            outcomes, respond = write.end(), steps.responder()
+            outcomes, responses = write.end(), steps.responses()
         except Exception as fault:  # noqa: BLE001
             for item in items:
                 self._fail(item, fault)
             return
-        for item, outcome in zip(items, outcomes, strict=True):
-            if isinstance(outcome, RendezvousError):
-                self._fail(item, outcome)
-            elif outcome is None:
-                item.work = None
-                self._cancel(item)
-            else:
-                self._succeed(item, respond, item.asked, outcome.result, outcome.revision)
-
-    # Series
-
-    def _begin_series(
-        self, series: Series, shards: ShardView | None, now_s: float, timeout_s: float
-    ) -> bool:
-        """Proposes a series as one item. Returns False, without any effect, if that cannot work."""
-        message, permit = series.item(0), self._call.permit
-        operation = self._method.operations[message.WhichOneof("operation")]
-        request, steps = getattr(message, operation.kind), operation.rpc.steps
-        if not (
-            isinstance(steps, WriteSteps)
-            and series.has_valid_ids
-            and not request.HasField("await_registration")
-            and (permit is None or permit.registers_freely)
-            and (shards is None or shards.is_own(request))
-            and (item := self._admit(message, operation, request, now_s, timeout_s))
-        ):
-            return False
-        write = None
-        with suppress(RendezvousError):  # each single item gets its error
-            item.asked = steps.read(request, item)
-            ids = series.request_ids, series.branch_ids
-            write = steps.begin_series(item.asked, *ids, item.deadline_s)
-        if write is None:
-            self._forget(item)
-            return False
-        item.work, item.place, items = write, 0, [item]
-        self._reweigh(item, len(series.branch_ids))
-        self._folded[item] = series, items
-        write.answer.add_done_callback(partial(self._end_write, items, steps, write))
-        return True
-
-    def _end_series(self, item: _Item, steps: WriteSteps, write: Write) -> bool:
-        """Gives all calls one result. If they need single ones, unfolds them and returns False."""
-        if (outcome := write.end_if_all_new()) is None:
-            self._unfold(item)
-            return False
-        series, _ = self._folded.pop(item)
-        result = self._open_results().add(sequence=item.sequence, series=series.sequences)
-        steps.responder()(getattr(result, item.operation.kind), item.asked, *outcome)
-        self._forget(item)
-        self._finish(result, item.weight)
-        _count(item.operation, item.began_s, "OK", write.count)
-        return True
-
-    def _unfold(self, first: _Item) -> None:
-        """Gives each call of a running series an item, as if it had arrived as one."""
-        series, items = self._folded.pop(first)
-        operation, steps = first.operation, cast("WriteSteps", first.operation.rpc.steps)
-        self._reweigh(first, _weight_of(operation.kind, first.request))
-        for place in range(1, len(series.sequences)):
-            message = series.item(place)
-            request = getattr(message, operation.kind)
-            # It does not block, so the stream admits it. The write already has its deadline.
-            item = cast("_Item", self._admit(message, operation, request, math.inf, math.inf))
-            item.work, item.place, item.began_s = first.work, place, first.began_s
-            item.asked = steps.read(request, item)
-            items.append(item)
-
-    def _reweigh(self, item: _Item, weight: int) -> None:
-        self._weight += weight - item.weight
-        item.weight = weight
+        pairs = zip(items, outcomes, strict=True)
+        for series, neighbours in groupby(pairs, lambda pair: pair[0].series):
+            ended, followers = list(neighbours), []
+            if series and all(responses.is_usual(outcome) for _, outcome in ended):
+                ended, followers = ended[:1], [item for item, _ in ended[1:]]
+            for item, outcome in ended:
+                if isinstance(outcome, RendezvousError):
+                    self._fail(item, outcome)
+                elif outcome is None:
+                    item.work = None
+                    self._cancel(item)
+                else:
+                    answer = item.asked, outcome.result, outcome.revision
+                    self._succeed([item, *followers], responses.fill, *answer)
 
     # Waits
 
@@ -500,7 +452,7 @@ class ExecuteStream:
         if isinstance(outcome, Exception):
             self._fail(item, outcome)
         else:
-            self._succeed(item, steps.respond, item.asked, outcome)
+            self._succeed([item], steps.respond, item.asked, outcome)
 
     # Other items
 
@@ -512,12 +464,13 @@ class ExecuteStream:
         except Exception as fault:  # noqa: BLE001
             self._fail(item, fault)
         else:
-            self._succeed(item, type(response).CopyFrom, response)
+            self._succeed([item], type(response).CopyFrom, response)
 
     # Results
 
-    def _succeed(self, item: _Item, fill: Callable[..., object], *arguments: object) -> None:
-        """Ends an item with the response that `fill` makes in place."""
+    def _succeed(self, items: list[_Item], fill: Callable[..., object], *arguments: object) -> None:
+        """Ends an item, or several of a series, with the response that `fill` makes in place."""
+        item = items[0]
         if item not in self._running:
             return
         if not self._uncounted:
@@ -528,12 +481,16 @@ class ExecuteStream:
             fill(getattr(result, item.operation.kind), *arguments)
         except Exception as fault:  # noqa: BLE001
             del results[-1]
-            self._fail(item, fault)
+            for one in items:
+                self._fail(one, fault)
             return
-        self._forget(item)
-        self._finish(result, item.weight or 1)
+        if len(items) > 1:
+            result.series.extend([one.sequence for one in items])
+        for one in items:
+            self._forget(one)
+        self._finish(result, len(items) * item.weight or 1)
         alike = item.operation, item.began_s
-        self._uncounted[alike] = self._uncounted.get(alike, 0) + 1
+        self._uncounted[alike] = self._uncounted.get(alike, 0) + len(items)
 
     def _count_successes(self) -> None:
         for (operation, began_s), count in self._uncounted.items():
@@ -547,14 +504,6 @@ class ExecuteStream:
             self._forget(item)
             _count(item.operation, item.began_s, status_of(error).name)
             self._refuse(item.sequence, error, item.request, item.weight or 1)
-
-    def _cancel_numbers(self, sequences: dict[int, None]) -> None:
-        for first, (series, _) in list(self._folded.items()):
-            if not sequences.keys().isdisjoint(series.sequences):
-                self._unfold(first)
-        for sequence in sequences:
-            if (item := self._by_sequence.get(sequence)) is not None:
-                self._cancel(item)
 
     def _cancel(self, item: _Item) -> None:
         """Ends an item without a result, unless it has ended."""

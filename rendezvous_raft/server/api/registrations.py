@@ -11,19 +11,17 @@ from typing import TYPE_CHECKING, TypeVar
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.core.past import ULID_LEN, split_branch_id
+from rendezvous_raft.core.results import Applied, BranchesRegistered
 from rendezvous_raft.protocol.limits import CLOCK_SKEW_MS_MAX
 from rendezvous_raft.server.api import answers, convert
 from rendezvous_raft.server.api.authorization import writer_of
 from rendezvous_raft.server.api.rpcs import Call, WriteSteps
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rendezvous_raft.core.results import BranchesRegistered
     from rendezvous_raft.node.calls import BranchRegistration, UnannouncedName
     from rendezvous_raft.node.node import Node
-    from rendezvous_raft.node.writes import Write
-    from rendezvous_raft.types import BranchId, RequestId, Revision
+    from rendezvous_raft.node.writes import Outcome
+    from rendezvous_raft.types import BranchId, Revision
 
 ResponseT = TypeVar("ResponseT", pb.RegisterBranchResponse, pb.RegisterBranchesResponse)
 _names_of = attrgetter("service", "regions", "monitored")
@@ -40,9 +38,7 @@ class Registrations:
     def steps(self) -> tuple[WriteSteps, WriteSteps]:
         """Returns the steps of `RegisterBranch`, and those of `RegisterBranches`."""
         node = self._node
-        one = WriteSteps(
-            self.read_one, node.begin_registrations, lambda: Responses(node).fill, self.begin_series
-        )
+        one = WriteSteps(self.read_one, node.begin_registrations, lambda: Responses(node))
         return one, replace(one, read=self.read_several)
 
     def read_one(self, request: pb.RegisterBranchRequest, call: Call) -> BranchRegistration:
@@ -64,21 +60,6 @@ class Registrations:
             may_delay=call.may_delay,
             caller=writer_of(call),
         )
-
-    def begin_series(
-        self,
-        first: BranchRegistration,
-        request_ids: Sequence[RequestId],
-        branch_ids: Sequence[BranchId],
-        deadline_s: float,
-    ) -> Write | None:
-        """Proposes a series, unless the response to one of its calls must report a wrong clock."""
-        now_ms = self._node.clock.wall_ms()
-        for branch_id in branch_ids[:: len(first.branches)]:
-            _, written_ms = split_branch_id(branch_id)
-            if written_ms and abs(now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
-                return None
-        return self._node.registrations.begin_series(first, request_ids, branch_ids, deadline_s)
 
 
 class Responses:
@@ -113,11 +94,24 @@ class Responses:
             unannounced = self._unannounced[names] = node.names.of_branches(branches)
         if unannounced:
             answers.add_unannounced(response, unannounced)
-        if (time_text := branches[0].branch_id[_TIME_IN_ID]) not in self._right_times:
-            _, written_ms = split_branch_id(branches[0].branch_id)
-            if written_ms and abs(self._now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
-                response.node_time.FromMilliseconds(self._now_ms)
-            elif written_ms:
-                self._right_times.add(time_text)
+        if self._has_wrong_time(branches[0].branch_id):
+            response.node_time.FromMilliseconds(self._now_ms)
         response.cluster_identity = node.shards.identity_for(registration.request_id)
         return response
+
+    def is_usual(self, outcome: Outcome) -> bool:
+        """Returns whether a registration has added branches, and its client's clock is right."""
+        return (
+            isinstance(outcome, Applied)
+            and isinstance(result := outcome.result, BranchesRegistered)
+            and not (result.already_existed or self._has_wrong_time(result.branch_ids[0]))
+        )
+
+    def _has_wrong_time(self, branch_id: BranchId) -> bool:
+        if (time_text := branch_id[_TIME_IN_ID]) not in self._right_times:
+            _, written_ms = split_branch_id(branch_id)
+            if written_ms and abs(self._now_ms - written_ms) > CLOCK_SKEW_MS_MAX:
+                return True
+            if written_ms:
+                self._right_times.add(time_text)
+        return False

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -23,19 +23,20 @@ from rendezvous_raft.errors import InvalidArgument, LimitExceeded, RendezvousErr
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.server.api.failures import message_of, status_of
 from rendezvous_raft.server.api.fields import check_id
-from rendezvous_raft.types import BranchId, RequestId, Revision
+from rendezvous_raft.types import BranchId, RequestId
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
-    from rendezvous_raft.node.calls import WaitAnswer, WaitQuery
+    from rendezvous_raft.node.calls import BranchRegistration, WaitAnswer, WaitQuery
     from rendezvous_raft.node.conditions import Waiter
     from rendezvous_raft.node.ports import Clock, IdSource
-    from rendezvous_raft.node.writes import Write
+    from rendezvous_raft.node.registrations import Begun
     from rendezvous_raft.observability.metrics import ServerMetrics
     from rendezvous_raft.server.access.permits import Permit
     from rendezvous_raft.server.api.failures import FailureReporter
+    from rendezvous_raft.server.api.registrations import Responses
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Behaviour: TypeAlias = Callable[[Any, Context], Awaitable[Any]]
@@ -56,18 +57,11 @@ MALFORMED = object()
 
 @dataclass(frozen=True, slots=True)
 class WriteSteps:
-    """What a method does before and after its write, for many requests at once. No step blocks."""
+    """The steps of registrations that arrive together. None of them blocks."""
 
-    read: Callable[[Any, Call], Any]
-    """Validates a request, and returns what it asks for."""
-    begin: Callable[[Sequence[Any], float], Iterator[Write | RendezvousError]]
-    """Takes what several requests ask for, and their deadline. Yields like `Writes.begin_all`."""
-    responder: Callable[[], Callable[[Any, Any, Any, Revision], object]]
-    """Returns a function that fills a response from what was asked for, the result and its
-    revision. Use the function before any `await`."""
-    begin_series: Callable[[Any, Sequence[Any], Sequence[Any], float], Write | None]
-    """Takes what the first call of a series asks for, all request ids, all branch ids and the
-    deadline. Returns None or raises if the calls must be single items."""
+    read: Callable[[Any, Call], BranchRegistration]
+    begin: Callable[[Sequence[BranchRegistration], float], Begun]
+    responses: Callable[[], Responses]
 
 
 @dataclass(frozen=True, slots=True)

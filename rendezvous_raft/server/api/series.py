@@ -1,42 +1,37 @@
 """Reads a series: one item of `Execute` for many registrations that differ only in their ids.
 
-A series means exactly what its calls mean as single items (semantics W7.4). Usually the node
-validates only the first call in full, proposes one command and sends one result. In every other
-case, such as an invalid id, a cancellation or a rejection, `execute.py` unfolds the series into
-single items. So a series needs no rules for errors, routing or quotas.
+A series is only a shorter form on the wire (semantics W7.4). `execute.py` gives each call an item,
+so a series needs no rules for errors, cancellations, routing or quotas.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeAlias, cast
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.core.batches import ID_OVERHEAD_BYTES
+from rendezvous_raft.core.batches import with_id
 from rendezvous_raft.errors import InvalidArgument
-from rendezvous_raft.protocol.limits import (
-    BRANCHES_PER_CALL_MAX,
-    GRPC_MESSAGE_BYTES_MAX,
-    NodeLimits,
-)
+from rendezvous_raft.node.calls import BranchRegistration
+from rendezvous_raft.protocol.limits import BRANCHES_PER_CALL_MAX, GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.server.api.fields import are_ids, check_count
-from rendezvous_raft.types import value
+from rendezvous_raft.types import BranchId, RequestId
 
 
-@value
 class Series:
-    """As many calls of a series as fit into one log entry."""
+    """The calls of one series."""
 
-    template: pb.ExecuteItem
-    sequences: list[int]
-    request_ids: list[str]
-    branch_ids: list[str]
-    """The branches of each call in turn."""
-
-    @property
-    def has_valid_ids(self) -> bool:
-        """Whether every id is given and well-formed, and no branch id occurs twice."""
-        are_unique = len(set(self.branch_ids)) == len(self.branch_ids)
-        return are_unique and are_ids(self.request_ids + self.branch_ids)
+    def __init__(self, template: pb.ExecuteItem, ids: pb.ExecuteSeries) -> None:
+        self.template, self.sequences = template, ids.sequences[:]
+        self.request_ids = cast("list[RequestId]", ids.request_ids[:])
+        self.branch_ids = cast("list[BranchId]", ids.branch_ids[:])
+        """The branches of each call in turn."""
+        self.is_uniform = (
+            are_ids([*self.request_ids, *self.branch_ids])
+            and len(set(self.branch_ids)) == len(self.branch_ids)
+            and len(set(map(shard_of, self.request_ids))) == 1
+        )
+        """Whether the validation and the route of one call hold for all of them."""
 
     def item(self, place: int) -> pb.ExecuteItem:
         """Returns one call as a single item."""
@@ -48,16 +43,29 @@ class Series:
             branch.branch_id = self.branch_ids[at]
         return item
 
+    def registration(self, place: int, other: BranchRegistration) -> BranchRegistration:
+        """Returns what one call of a uniform series asks for, given what another call asks for."""
+        width = len(other.branches)
+        ids = self.branch_ids[place * width : (place + 1) * width]
+        branches, request_id = tuple(map(with_id, other.branches, ids)), self.request_ids[place]
+        return BranchRegistration(
+            request_id, branches, other.await_registration_s, other.may_delay, other.caller
+        )
 
-def calls_of(batch: pb.ExecuteRequest, limits: NodeLimits) -> list[pb.ExecuteItem | Series]:
-    """Returns the single items and the series of a batch in their order.
+
+SentCall: TypeAlias = pb.ExecuteItem | tuple[Series, int]
+"""A single item, or a series and a place in it."""
+
+
+def calls_of(batch: pb.ExecuteRequest) -> list[SentCall]:
+    """Returns the calls of a batch in their order.
 
     Raises:
         InvalidArgument: a series is malformed, or the batch would be too large with single items.
     """
     count, size_bytes = len(batch.items), 0
     check_count(count, "items", count_max=BRANCHES_PER_CALL_MAX)
-    calls: list[pb.ExecuteItem | Series] = []
+    calls: list[SentCall] = []
     for item in batch.items[:]:
         if not item.HasField("series"):
             calls.append(item)
@@ -78,29 +86,14 @@ def calls_of(batch: pb.ExecuteRequest, limits: NodeLimits) -> list[pb.ExecuteIte
             raise InvalidArgument.for_field(
                 "items.series", f"must be at most {GRPC_MESSAGE_BYTES_MAX} bytes as single items"
             )
-        calls += _split(item, ids, width, limits)
+        series = Series(item, ids)
+        calls += [(series, place) for place in range(length)]
     return calls
 
 
-def _split(
-    template: pb.ExecuteItem, ids: pb.ExecuteSeries, width: int, limits: NodeLimits
-) -> list[Series]:
-    """Cuts a series with `width` branches in each call into parts that keep within the limits."""
-    sequences, request_ids, branch_ids = ids.sequences[:], ids.request_ids[:], ids.branch_ids[:]
-    call_bytes = max(map(len, request_ids)) + width * max(map(len, branch_ids))
-    call_bytes += (1 + width) * ID_OVERHEAD_BYTES
-    fitting = (limits.entry_bytes_max - template.ByteSize()) // call_bytes
-    in_flight = limits.execute_items_in_flight_max // width
-    step = max(1, min(fitting, in_flight, limits.entry_commands_max))
-    return [
-        Series(
-            template,
-            sequences[at : at + step],
-            request_ids[at : at + step],
-            branch_ids[at * width : (at + step) * width],
-        )
-        for at in range(0, len(sequences), step)
-    ]
+def item_of(call: SentCall) -> pb.ExecuteItem:
+    """Returns a call as a single item."""
+    return call[0].item(call[1]) if isinstance(call, tuple) else call
 
 
 def _registration_in(item: pb.ExecuteItem) -> tuple[Any, Any]:

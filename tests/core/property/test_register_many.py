@@ -16,7 +16,6 @@ from chaos.semantics.parts import parts
 from chaos.semantics.reference import Reference, differences
 from rendezvous_raft.core import batches, snapshot
 from rendezvous_raft.core import commands as c
-from rendezvous_raft.core.events import BranchOpened, RequestOpened, RequestsOpened
 from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import Applied, BranchesRegistered, Reason
@@ -24,7 +23,6 @@ from rendezvous_raft.core.shards import Sharding
 from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import request_id_in
 from rendezvous_raft.replication.codec import decode_command, encode_command
-from rendezvous_raft.types import BranchKind
 
 BEGIN = c.ActivateVersion(b"activate", 6), c.BeginPast(b"past", "", AT_MS - 60, AT_MS - 60, 10)
 SMALL = StateLimits(requests_open_max=7, branches_per_request_max=2, regions_per_branch_max=1)
@@ -77,22 +75,6 @@ def content(machine):
     return machine.revision, rows
 
 
-def single_events(events):
-    for event in events:
-        if not isinstance(event, RequestsOpened):
-            yield event
-            continue
-        previous = None
-        for one in event.branches:
-            if one.request_id != previous:
-                yield RequestOpened(previous := one.request_id)
-            names = one.request_id, one.branch_id, one.service, one.tag, one.regions
-            is_global = one.kind is BranchKind.GLOBAL
-            yield BranchOpened(
-                *names, is_global, one.monitored, one.locator, one.at_ms, one.revision
-            )
-
-
 def compare(together, apart, command, seen):
     applied = together.apply(decode_command(encode_command(command)))
     unusual, events = dict(applied.result.unusual), []
@@ -108,7 +90,7 @@ def compare(together, apart, command, seen):
             seen[getattr(result, "reason", None) or result.already_existed] += 1
     assert not unusual
     assert applied.revision == apart.revision
-    assert list(single_events(applied.events)) == events
+    assert list(applied.events) == events
     seen.update(type(event).__name__ for event in applied.events)
     return applied
 
@@ -153,7 +135,7 @@ def test_a_command_with_several_registrations_equals_its_parts():
             raise
     reasons = "limit wrong_shard request_expired branch_expired branch_conflict parent_unknown"
     wanted = [Reason[name.upper()] for name in (*reasons.split(), "parent_of_other_request")]
-    wanted += [True, False, "RequestsOpened", "BranchOpened", "LookUpEnded", "BranchClosed"]
+    wanted += [True, False, "RequestOpened", "BranchOpened", "LookUpEnded", "BranchClosed"]
     assert [case for case in wanted if not seen[case]] == []
 
 

@@ -66,10 +66,12 @@ def test_path_with_enforced_roles(bench, monkeypatch):
 @pytest.mark.long
 def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
     monkeypatch.setattr(ceilings, "BACKLOG", 200)
+    monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
     monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
     answer = bench(f"ceilings --duration 0.3s --file {tmp_path}/c.toml")
-    measured = {row["kind"]: row["per_s"] for row in answer["rows"]}
-    assert list(measured) == ["shard", "gateway", "monitor"]
+    assert [row["kind"] for row in answer["rows"]] == ["shard", "shard", "gateway", "monitor"]
+    workers, varied, gateway, monitor = (row["per_s"] for row in answer["rows"])
+    measured = {"shard": min(workers, varied), "gateway": gateway, "monitor": monitor}
     assert Ceilings.read(tmp_path / "c.toml").by_kind == pytest.approx(measured, abs=1)
 
 
@@ -157,6 +159,22 @@ def test_unary_throughput(bench: Bench) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_each_kind_of_callers(bench, monkeypatch):
+    monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
+    has_h2load = bool(shutil.which("h2load"))
+    names = [name for name in capacity.LOADS if has_h2load or "unary" not in name]
+    compares = has_h2load and HAS_ETCD
+    line = f"throughput --load {','.join(names)} --duration 0.1s" + " --compare etcd" * compares
+    answer = bench(line)
+    assert [row["load"] for row in answer["rows"]] == names * (1 + compares)
+    # h2load stops on time, even if a slow machine has not answered yet.
+    assert all(row["count"] for row in answer["rows"][: len(names)] if "unary" not in row["load"])
+    assert len(answer["ratios"]) == len(names) * compares
+
+
+@pytest.mark.slow
 def test_evaluation(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     points = [capacity.Point(2, regions=100), capacity.Point(2, datastores=100)]
     monkeypatch.setattr(capacity, "EVALUATION", (points,))
@@ -197,6 +215,8 @@ def test_failover(bench: Bench) -> None:
         "throughput --evaluation --regions 3",
         "throughput --regions 100 --datastores 1000",
         "throughput --unary --datastores 2",
+        "throughput --load one --outstanding 2",
+        "throughput --load many",
     ],
 )
 def test_impossible_loads_are_refused(invoke: Invoke, line: str) -> None:

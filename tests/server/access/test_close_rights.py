@@ -41,15 +41,15 @@ class Lag:
         self._replicator, self._submit, self.held = replicator, replicator.submit, []
         replicator.submit = self._hold
 
-    def _hold(self, commands, **options):
+    def _hold(self, command, **options):
         answer = asyncio.get_running_loop().create_future()
-        self.held.append((commands[0], options, answer))
-        return SimpleNamespace(count=1, answer=answer)
+        self.held.append((command, options, answer))
+        return SimpleNamespace(answer=answer)
 
     def end(self):
         del self._replicator.submit
         for command, options, answer in self.held:
-            self._submit([command], **options).answer.add_done_callback(
+            self._submit(command, **options).answer.add_done_callback(
                 lambda done, answer=answer: answer.set_result(done.result())
             )
 

@@ -174,13 +174,12 @@ class Member(LogReplicator):
         self.has_installed = True
         super().install()
 
-    def submit(self, commands, **options):
-        callers = [self.proposed(self.name, command, CALL.get()) for command in commands]
-        submitted = super().submit(commands, **options)
-        for command, calls in zip(commands, callers, strict=True):
-            for call in calls:
-                call.in_flight.append(command)
-                submitted.answer.add_done_callback(partial(_answered, call, command))
+    def submit(self, command, **options):
+        calls = self.proposed(self.name, command, CALL.get())
+        submitted = super().submit(command, **options)
+        for call in calls:
+            call.in_flight.append(command)
+            submitted.answer.add_done_callback(partial(_answered, call, command))
         return submitted
 
 

@@ -7,6 +7,7 @@ an empty name allows any.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -28,6 +29,7 @@ from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.node.writes import Write
 from rendezvous_raft.replication.group_commit import GroupCommit
+from rendezvous_raft.server.api.series import Series
 from rendezvous_raft.types import Consistency
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -258,9 +260,13 @@ def batches_mix_up_their_shapes(patch: pytest.MonkeyPatch) -> None:
 
 
 def series_mix_up_their_requests(patch: pytest.MonkeyPatch) -> None:
-    """Registers the branches of a series in each other's requests (W7.4)."""
-    repeat = batches.repeat
-    patch.setattr(batches, "repeat", lambda first, owners, ids: repeat(first, owners[::-1], ids))
+    """Registers the branches of a series in the request of its first call (W7.4)."""
+    original = Series.registration
+
+    def registration(self: Any, place: int, other: Any) -> Any:
+        return replace(original(self, place, other), request_id=other.request_id)
+
+    patch.setattr(Series, "registration", registration)
 
 
 def one_cancellation_ends_a_batch(patch: pytest.MonkeyPatch) -> None:

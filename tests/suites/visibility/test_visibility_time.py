@@ -297,11 +297,13 @@ async def test_an_upgrade_grants_nothing_that_expired_before_it(world, request_i
         await world.jump(DAY)
 
 
-@pytest.mark.parametrize("service", ["shop", "a b/ü", "x" * 128])
-def test_the_core_reads_the_ids_of_the_sdk(service):
+@pytest.mark.parametrize(
+    ("service", "prefix"), [("shop", "shop-"), ("a b/ü", "a_b/_-"), ("x" * 128, "x" * 101 + "-")]
+)
+def test_the_core_reads_the_ids_of_the_sdk(service, prefix):
     branch_id = IdFactory(now_ms=lambda: 1_700_000_000_123).branch_id(service)
     assert past.split_branch_id(branch_id) == (branch_prefix(service), 1_700_000_000_123)
-    assert past.prefix_of(service) == branch_prefix(service)
+    assert past.prefix_of(service) == prefix
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])

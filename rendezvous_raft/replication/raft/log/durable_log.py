@@ -544,10 +544,11 @@ class DurableLog:
         self._scheduled = False
         if self._worker.failed or self._round_done is not None:
             return
-        metadata = replace(self._metadata, newest_segment=self._wal.newest_segment)
+        if self._metadata.newest_segment != self._wal.newest_segment:
+            self._metadata = replace(self._metadata, newest_segment=self._wal.newest_segment)
         log, void = self._wal.take_unsynced(), tuple(self._void)
         self._void.clear()
-        work = _Round(self.position, log, metadata, void)
+        work = _Round(self.position, log, self._metadata, void)
         self._round_done = asyncio.Event()
         self._round_began_s = self._now_s()
         self._syncing_since_s, self._waiting_since_s = self._waiting_since_s, None

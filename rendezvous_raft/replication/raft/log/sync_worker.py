@@ -1,17 +1,25 @@
-"""The thread in which a member waits for its disk."""
+"""The thread in which a member waits for its disk.
+
+Every log entry passes through this thread on every member. So it has only a queue: the locks and
+the second future of a `ThreadPoolExecutor` take more CPU time than the sync itself.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
+from contextlib import suppress
 from functools import partial
-from typing import ParamSpec, TypeVar
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from rendezvous_raft.replication.raft.log.files import StorageError, is_full
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_Call: TypeAlias = tuple[Callable[[], Any], asyncio.Future[Any]]
 
 
 class SyncWorker:
@@ -22,8 +30,10 @@ class SyncWorker:
     """
 
     def __init__(self, executor: Executor | None) -> None:
-        self._owns_executor = executor is None
-        self._executor = executor or ThreadPoolExecutor(1, thread_name_prefix="log-sync")
+        self._executor = executor
+        self._calls = SimpleQueue[_Call | None]()  # tidy: allow unbounded-queues: few callers
+        """The log submits its next call when the last one has ended. None ends the thread."""
+        self._thread = Thread(target=_serve, args=(self._calls,), name="log-sync", daemon=True)
         self._on_failed: Callable[[BaseException], None] | None = None
         self.failed = False
         """Whether the disk failed. After that, only data that was synced before is reliable."""
@@ -34,9 +44,8 @@ class SyncWorker:
 
     async def run(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs a call and returns its result. Any disk error except "disk full" is a failure."""
-        loop = asyncio.get_running_loop()
         try:
-            return await loop.run_in_executor(self._executor, partial(call, *args, **kwargs))
+            return await self._begin(partial(call, *args, **kwargs))
         except OSError as error:
             if not isinstance(error, StorageError) and not is_full(error):
                 self.fail(error)
@@ -44,8 +53,7 @@ class SyncWorker:
 
     def submit(self, call: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
         """Runs a call, and then calls `then` on the event loop."""
-        future = asyncio.get_running_loop().run_in_executor(self._executor, call)
-        future.add_done_callback(then)
+        self._begin(call).add_done_callback(then)
 
     def watch(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Starts a background task. An exception in it is a failure."""
@@ -62,10 +70,44 @@ class SyncWorker:
 
     def close(self) -> None:
         """Ends the thread. Blocks until all submitted calls have finished."""
-        if self._owns_executor:
-            self._executor.shutdown()
+        if self._thread.is_alive():
+            self._calls.put(None)
+            self._thread.join()
+
+    def _begin(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        loop = asyncio.get_running_loop()
+        if self._executor is not None:
+            return loop.run_in_executor(self._executor, call)
+        if not self._thread.is_alive():
+            self._thread.start()  # raises `RuntimeError` if `close` has ended it
+        future: asyncio.Future[T] = loop.create_future()
+        self._calls.put((call, future))
+        return future
 
     def _watched(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.fail(error)
+
+
+def _serve(calls: SimpleQueue[_Call | None]) -> None:
+    for call, future in iter(calls.get, None):
+        if not future.cancelled():
+            with suppress(RuntimeError):  # the loop was closed, so nobody waits
+                future.get_loop().call_soon_threadsafe(_finish, future, *_outcome_of(call))
+
+
+def _outcome_of(call: Callable[[], object]) -> tuple[object, BaseException | None]:
+    try:
+        return call(), None
+    except BaseException as error:  # noqa: BLE001 (the future gets it)
+        return None, error
+
+
+def _finish(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+    if future.cancelled():
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)
