@@ -369,4 +369,17 @@ def test_only_messages_with_news_need_a_turn(bench: RaftBench) -> None:
     woken.clear()
     bench.propose("a", b"x3")
     bench.settle()
-    assert set(woken) == {A, B, C}
+    assert woken == [A, B, C], "the first reply, and the commit index at each follower"
+
+
+def test_a_follower_needs_a_turn_after_a_sync_only_to_store_the_commit_index(bench):
+    assert [member.raft.awaits_disk for member in bench] == [True, False, False]
+    bench[B].store.syncs_at_once = False
+    bench.propose("a", b"x3")
+    bench.deliver(*bench.take("append", receiver=B))
+    assert not bench[B].raft.awaits_disk
+    bench.settle()
+    assert bench[B].raft.awaits_disk
+    bench[B].sync()
+    assert bench[B].log.stored_commit_index == bench[A].raft.commit_index
+    assert not bench[B].raft.awaits_disk

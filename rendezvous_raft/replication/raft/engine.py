@@ -735,7 +735,8 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         with halt_on_error(self.halt):
             self._observer.synced(self._store.sync_seconds)
             self._links.release()
-        self.wake()
+        if self._running and self._raft.awaits_disk:
+            self.wake()
 
     def _on_disk_failed(self, error: BaseException) -> None:
         """Halts the node: after a failed sync, nobody knows what is on disk."""

@@ -1,9 +1,9 @@
 """Drives the Raft member from the event loop.
 
 Each turn does four things in order: advance the timers, commit, apply a bounded slice of committed
-entries, send entries to followers. Any event (message, fsync, proposal, timer) schedules one turn
-at the end of the current loop iteration. Work is therefore batched, and nothing polls (F16). A
-heartbeat without news, and its reply, need no turn.
+entries, send entries to followers. An event (message, fsync, proposal, timer) schedules one turn
+at the end of the current loop iteration. Work is therefore batched, and nothing polls (F16). Events
+that leave nothing to do need no turn (`Raft._has_news`, `Raft.awaits_disk`).
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Turns:
     async def next_turn(self, deadline_s: float) -> None:
         """Blocks until a turn has ended, or until the deadline.
 
-        Every change of the member's state happens in a turn, or is followed by one.
+        Every commit, and every change of the leader, happens in a turn or is followed by one.
         """
         if self._turn_ended is None:
             self._turn_ended = asyncio.get_running_loop().create_future()

@@ -32,7 +32,7 @@ class SyncWorker:
     def __init__(self, executor: Executor | None) -> None:
         self._executor = executor
         self._calls = SimpleQueue[_Call | None]()  # tidy: allow unbounded-queues: few callers
-        """The log submits its next call when the last one has ended. None ends the thread."""
+        """Syncs, snapshots and the spare segment each await their calls. None ends the thread."""
         self._thread = Thread(target=_serve, args=(self._calls,), name="log-sync", daemon=True)
         self._on_failed: Callable[[BaseException], None] | None = None
         self.failed = False

@@ -336,6 +336,11 @@ class Raft:
         """Whether only heartbeats are expected, so that `tick` is enough when a timer rings."""
         return self._rests if self.is_leader else self.leader is not None
 
+    @property
+    def awaits_disk(self) -> bool:
+        """Whether a sync needs a turn: to commit, or to store a commit index that came earlier."""
+        return self.is_leader or self.log.stored_commit_index < self.commit_index
+
     def _is_majority(self, names: Iterable[NodeName]) -> bool:
         """Returns whether this node and the voters among `names` are a majority."""
         return 1 + sum(name in self.voters for name in names) >= self.quorum
@@ -428,12 +433,18 @@ class Raft:
             self._disk_hangs(self.clock())  # notes that the disk has nothing to store
 
     def _has_news(self, sender: NodeName, message: Message) -> bool:
-        """Returns whether a message needs a turn. The heartbeats of an idle cluster do not."""
+        """Returns whether a message needs a turn.
+
+        A follower stores and acknowledges entries without one. A leader needs none for the reply
+        of a follower that comes after the majority.
+        """
         if message["type"] in ("append", "commit"):
-            is_idle = not message.get("entries") and message["commit"] <= self.commit_index
-            return not is_idle or bool(self.candidacy.get("preference"))  # turns renew that
+            is_preferring = bool(self.candidacy.get("preference"))  # turns renew that
+            return message["commit"] > self.commit_index or is_preferring
         if message["type"] == "append_reply" and self.is_leader and self.successor is None:
-            return not message["ok"] or message["match"] > self.progress[sender].match_index
+            if message["match"] > self.progress[sender].match_index:
+                return message["match"] > self.commit_index or self.has_member_work
+            return not message["ok"]
         return True
 
     def check_term(self, term: int) -> None:
