@@ -152,7 +152,7 @@ class NodeLimits:
     entries_unpaced_max: int = 1
     """Raft entries that this node may have in flight before it delays the next ones."""
     entry_pace_ms_max: int = 10
-    """Longest delay between two Raft entries, which lets commands gather. 0 turns it off."""
+    """Longest pause in which commands gather for one Raft entry. 0 turns it off."""
     entry_delay_ms_max: int = 50
     """Time between two Raft entries while no caller waits for their commands. 0 turns it off."""
     entry_delay_factor_max: int = 2

@@ -3,12 +3,8 @@
 A proposal is one command with a deadline and an answer. A command that serves several callers has
 as many parts, and the limits and counts of this module take each part as a command.
 
-When a batch leaves. Proposals are batched at the end of a loop iteration. The batch leaves at once
-if fewer than `entries_unpaced_max` entries are in flight and the clients that got the previous
-answers have sent their next command: most of them together, or all of them one by one. Otherwise it
-waits for a short pause, because many small entries cost more than a few large ones. Between
-regions, each entry is in flight for a whole round trip. Up to `entries_in_flight_max` entries may
-therefore follow each other, at a slower pace.
+When a batch leaves. Proposals are batched at the end of a loop iteration, or after the short pause
+that `pace.py` asks for. Up to `entries_in_flight_max` batches may follow each other.
 
 Proposals that nobody waits for leave with the next batch of others, or `entry_delay_ms_max` after
 the previous one. So the first one after a quiet time leaves at once. After a batch with several
@@ -34,13 +30,8 @@ from typing import Any
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import HURRY_S, Clock
 from rendezvous_raft.protocol.limits import COMMAND_BYTES_MAX, NodeLimits
+from rendezvous_raft.replication.pace import Pace
 
-ENTRY_PACE_S = 0.002
-ENTRY_PACE_PER_COMMAND_S = 0.0005
-"""The pause after an entry: a constant, plus a part that grows with the commands expected for the
-next one, and doubles while several entries are in flight. Each entry costs every node about a
-millisecond, whatever its size. Under load the pause therefore makes entries larger; with few
-clients it stays short. `entry_pace_ms_max` limits it."""
 TIMER_PRECISION_S = 0.001
 """Timers of uvloop may run this much too early."""
 
@@ -51,6 +42,7 @@ class Proposal:
 
     encoded: bytes
     parts: int
+    queued_s: float
     deadline_s: float
     answer: asyncio.Future[Any]
     encode: Callable[[Any], bytes]
@@ -77,6 +69,7 @@ class Batch:
     proposals: list[Proposal] = field(default_factory=list)
     count: int = 0
     """The sum of their parts."""
+    sent_s: float = 0.0
 
     def commands(self) -> list[bytes]:
         """Returns the encoded commands in their order."""
@@ -133,20 +126,14 @@ class GroupCommit:
         """Of the commands in the queue and in flight."""
         self._sequence = 0
         self._scheduled = False
-        self._last_sent_s = float("-inf")
-        self._last_size = 1
-        """Commands in the newest batch."""
+        self._pace = Pace(limits)
         self._was_full = False
         """Whether the newest batch was full, so that proposals stayed in the queue."""
-        self._seen = 0
-        """How many commands were in the queue when `_may_send` was last called."""
-        self._expected = 1
-        """How many commands the queue has when each client that was last answered is back."""
         self._is_awaited = False
         """Whether somebody waits for a proposal in the queue."""
         self._hurried_until_s = float("-inf")
         self._delay: asyncio.TimerHandle | None = None
-        self._pace: asyncio.TimerHandle | None = None
+        self._pause: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
@@ -157,7 +144,7 @@ class GroupCommit:
     def delay_s(self) -> float:
         """The time between two batches that nobody waits for, at present."""
         is_hurried = self._clock.monotonic_s() < self._hurried_until_s
-        factor = self._limits.entry_delay_factor_max if self._last_size > 1 else 1
+        factor = self._limits.entry_delay_factor_max if self._pace.size > 1 else 1
         return 0.0 if is_hurried else factor * self._limits.entry_delay_ms_max / 1000
 
     def hurry(self) -> None:
@@ -178,10 +165,10 @@ class GroupCommit:
         encoded = encode(command)
         self._check_room(len(encoded), parts)
         answer = asyncio.get_running_loop().create_future()
-        proposal = Proposal(encoded, parts, deadline_s, answer, encode)
+        proposal = Proposal(encoded, parts, self._clock.monotonic_s(), deadline_s, answer, encode)
         self._waiting.append(proposal)
         self._count_queued(proposal, 1)
-        if not may_delay or deadline_s < self._last_sent_s + 2 * self.delay_s:
+        if not may_delay or deadline_s < self._pace.sent_s + 2 * self.delay_s:
             self._is_awaited = True
         if not self._scheduled and (self._delay is None or not self._may_delay()):
             self.wake()
@@ -252,34 +239,31 @@ class GroupCommit:
                 self._put_back(batch)
                 return
             self._in_flight[batch.sequence] = batch
-            self._last_size = batch.count
-            self._last_sent_s = self._clock.monotonic_s()
+            batch.sent_s = self._clock.monotonic_s()
+            self._pace.sent(batch.sent_s, size=batch.count)
             batch.mark_sent()
 
     def _may_send(self) -> bool:
         """Returns whether another batch may leave now. Sets a timer if it is only too early."""
         if self._may_delay():
-            left_s = self._last_sent_s + self.delay_s - self._clock.monotonic_s()
+            left_s = self._pace.sent_s + self.delay_s - self._clock.monotonic_s()
             if left_s > TIMER_PRECISION_S:
                 if self._delay is None:
                     self._delay = asyncio.get_running_loop().call_later(left_s, self._delay_ended)
                 return False
-        in_flight = len(self._in_flight)
-        arrived, self._seen = self._queued - self._seen, self._queued
-        size, per_command_s = max(self._last_size, self._expected), ENTRY_PACE_PER_COMMAND_S
-        if in_flight >= self._limits.entries_in_flight_max:
+        if len(self._in_flight) >= self._limits.entries_in_flight_max:
             return False
-        if in_flight >= self._limits.entries_unpaced_max:
-            per_command_s *= 2
-        elif self._was_full or 2 * arrived >= size or self._queued >= size:
-            return True
-        pace_max_s = self._limits.entry_pace_ms_max / 1000
-        pace_s = min(ENTRY_PACE_S + per_command_s * size, pace_max_s)
-        wait_s = self._last_sent_s + pace_s - self._clock.monotonic_s()
+        due_s = self._pace.due_s(
+            queued=self._queued,
+            oldest_s=self._waiting[0].queued_s,
+            in_flight=len(self._in_flight),
+            is_full=self._was_full,
+        )
+        wait_s = due_s - self._clock.monotonic_s()
         if wait_s <= 0:
             return True
-        if self._pace is None:
-            self._pace = asyncio.get_running_loop().call_later(wait_s, self._pause_ended)
+        if self._pause is None:
+            self._pause = asyncio.get_running_loop().call_later(wait_s, self._pause_ended)
         return False
 
     def _may_delay(self) -> bool:
@@ -291,7 +275,7 @@ class GroupCommit:
         self._flush()
 
     def _pause_ended(self) -> None:
-        self._pace = None
+        self._pause = None
         self._flush()
 
     def _next_batch(self) -> Batch:
@@ -312,7 +296,7 @@ class GroupCommit:
             taken += 1
         del self._waiting[:taken]
         self._queued -= batch.count
-        self._seen, self._was_full = self._queued, bool(self._waiting)
+        self._was_full = bool(self._waiting)
         self._is_awaited &= self._was_full
         return batch
 
@@ -327,7 +311,8 @@ class GroupCommit:
         if batch is None:
             return
         self._release(batch.proposals)
-        self._expected = self._queued + batch.count
+        now_s = self._clock.monotonic_s()
+        self._pace.answered(now_s, took_s=now_s - batch.sent_s, expected=self._queued + batch.count)
         if len(answers) != len(batch.proposals):
             raise ValueError(f"{len(answers)} results for {len(batch.proposals)} commands")
         for proposal, answer in zip(batch.proposals, answers, strict=True):
@@ -351,6 +336,7 @@ class GroupCommit:
         A batch that the engine does not take now is offered again at each `wake`, and ten times a
         second, before any new batch.
         """
+        self._pace.forget_leader()
         self._again = dict.fromkeys(self._in_flight)
         self._send_again()
 
@@ -374,10 +360,10 @@ class GroupCommit:
         for proposal in proposals:
             if not proposal.answer.done():
                 proposal.answer.set_exception(unknown if proposal.submitted else error)
-        for timer in (self._timer, self._pace, self._delay):
+        for timer in (self._timer, self._pause, self._delay):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._pace = self._delay = None
+        self._timer = self._pause = self._delay = None
 
     def _watch_deadlines(self) -> None:
         """Checks all deadlines ten times a second, while there are proposals."""

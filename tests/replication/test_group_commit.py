@@ -319,7 +319,7 @@ async def test_nothing_is_left_to_do_when_all_is_answered() -> None:
     await call
     await advance(1)
     assert bench.commits._timer is None
-    assert bench.commits._pace is None
+    assert bench.commits._pause is None
 
 
 @in_virtual_time
