@@ -41,7 +41,7 @@ from rendezvous_raft.client.checks import check_names, check_revision, checked_i
 from rendezvous_raft.context import Session
 from rendezvous_raft.errors import InternalError, LimitExceeded
 from rendezvous_raft.protocol.ids import IdFactory, branch_prefix
-from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX, LOCATOR_BYTES_MAX
+from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,
@@ -98,7 +98,11 @@ class Draft:
     def message(self) -> Message:
         """Builds the request."""
         kind = pb.RegisterBranchRequest if self.is_single else pb.RegisterBranchesRequest
-        request: Any = kind(request_id=self.request_id)
+        return self.fill(kind())
+
+    def fill(self, request: Any) -> Message:
+        """Writes the registration into an empty request, and returns that."""
+        request.request_id = self.request_id
         for branch_id, shape in zip(self.branch_ids, self.shapes, strict=True):
             branch = request.branch if self.is_single else request.branches.add()
             branch.MergeFromString(shape)
@@ -135,10 +139,10 @@ def draft_of(
         names = () if regions is None else tuple(check_names("regions", regions))
         in_zone = ((session and session.zone) if zone is None else zone) or ""
         # The cache would take 1.0 for True, which protobuf refuses.
-        is_plain = type(monitored) is bool and type(locator) is bytes
-        shape = (_shape if is_plain and len(locator) <= LOCATOR_BYTES_MAX else _shape.__wrapped__)(
-            service or "", names, None, tag or "", in_zone, parent or "", monitored, locator or b""
-        )
+        shape_of = _shape if type(monitored) is bool else _shape.__wrapped__
+        shape = shape_of(service or "", names, None, tag or "", in_zone, parent or "", monitored)
+        if locator:  # each write has its own, so it stays out of the cache
+            shape += pb.BranchSpec(locator=locator).SerializeToString()
         shapes.append(shape)
     branch_ids = ids.branch_ids(prefixes) if prefixes else []
     for place, given in given_ids:
@@ -152,9 +156,9 @@ def _as_text(given_id: str) -> str:
     return pb.BranchSpec(branch_id=given_id).branch_id
 
 
-@lru_cache(maxsize=128)
+@lru_cache(maxsize=256)
 def _shape(*fields: Any) -> bytes:
-    return pb.BranchSpec(**dict(zip(_SPEC_FIELDS, fields, strict=True))).SerializeToString()
+    return pb.BranchSpec(**dict(zip(_SPEC_FIELDS[:-1], fields, strict=True))).SerializeToString()
 
 
 def freshness(

@@ -627,7 +627,10 @@ def _filled(batch: pb.ExecuteRequest, groups: Iterable[Sequence[AnyItem]]) -> pb
             message.series.branch_ids.extend([each for one in drafts for each in one.branch_ids])
             request = replace(drafts[0], request_id="", branch_ids=("",) * len(drafts[0].shapes))
         operation = getattr(message, item.method.execute_field)
-        operation.CopyFrom(request.message() if isinstance(request, Draft) else request)
+        if isinstance(request, Draft):
+            request.fill(operation)
+        else:
+            operation.CopyFrom(request)
     set_duration(batch, "timeout", longest_ms / 1_000)  # older nodes know no other
     return batch
 
