@@ -96,7 +96,7 @@ class AttemptEnded:
     seconds: float
     """Duration of the attempt."""
     error: RendezvousError | None
-    """None after a success. After an error, the client may still retry the call."""
+    """None after a success, or if the call was abandoned. After an error, a retry may follow."""
 
 
 class Hooks:

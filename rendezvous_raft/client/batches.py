@@ -415,6 +415,7 @@ class _Sending(Generic[BranchT]):
         except Exception as error:  # noqa: BLE001 - the branches get it
             if isinstance(error, RendezvousError):
                 self._call.fail(error)
+            variables.run(self._attempts.close)
             variables.run(self._end, self._branches, error)
         else:
             self._end(self._branches, None)
