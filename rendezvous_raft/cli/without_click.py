@@ -52,14 +52,20 @@ def execute(name: str, arguments: Sequence[str]) -> int | None:
     typed = parser.parse_args(arguments) if has_rest else parser.parse_intermixed_args(arguments)
     given = {}
     for field, one in (own | _SHARED).items():
+        words, variable = getattr(typed, field), f"{inputs.PREFIX}{name}_{field}".upper()
+        if one.variable and os.environ.get(one.variable):
+            variable = one.variable
         try:
-            value = _value(one, getattr(typed, field), f"{inputs.PREFIX}{name}_{field}".upper())
+            value = _value(one, words, variable)
             if value is not None and field in own:
                 given[field] = value
             elif value is not None:
                 session = session.with_option(field, value)
         except ValueError as error:
-            parser.error(f"invalid {one.flags or one.metavar} ({error})")
+            if words or not one.flags:
+                parser.error(f"invalid {one.flags or one.metavar} ({error})")
+            if field not in declaration.OUTPUT_OPTIONS:  # these must not stop an application
+                parser.error(f"invalid {variable} ({error})")
     defaults = {field: one.default for field, one in own.items()}
     command = kind(frozenset(given), **defaults | given)
     try:
@@ -98,14 +104,12 @@ class _Parser(argparse.ArgumentParser):
         super().error(hide_passwords(message))  # it may quote a URL in the wrong place
 
 
-def _value(parameter: Parameter, typed: Any, own_variable: str) -> object:
+def _value(parameter: Parameter, typed: Any, variable: str) -> object:
     """Returns the value from the command line, or else from a variable. None: neither has one."""
     if parameter.kind == "rest" and not (typed := typed[1:] if typed[:1] == ["--"] else typed):
         raise ValueError("name the command that starts the application")
     if not parameter.flags:
         return tuple(typed) if parameter.repeats else typed
-    shared = parameter.variable
-    variable = shared if shared and os.environ.get(shared) else own_variable
     text = os.environ.get(variable, "")
     if parameter.kind == "switch":
         return typed or inputs.is_switched_on(variable, os.environ)

@@ -97,6 +97,19 @@ def test_help_and_mistakes_without_click(line, status, text, capsys):
     assert "secret" not in printed
 
 
+def test_a_wrong_variable_is_named_without_click(capsys, monkeypatch):
+    monkeypatch.setenv("RENDEZVOUS_DOCTOR_TIMEOUT", "soon")
+    with pytest.raises(SystemExit, match="2"):
+        without_click.execute("doctor", [])
+    assert "invalid RENDEZVOUS_DOCTOR_TIMEOUT" in capsys.readouterr().err
+
+
+def test_wrong_variables_for_the_output_stop_no_application_without_click():
+    wrong = {"RENDEZVOUS_OUTPUT": "text", "RENDEZVOUS_QUIET": "very"}
+    done = rendezvous("none", "run", "--region=eu", "echo", "started", **wrong)
+    assert (done.returncode, done.stdout) == (0, "started\n")
+
+
 def test_the_entry_point_knows_the_options_before_a_command() -> None:
     before = {name for option in app.params if not option.is_flag for name in option.opts}
     assert before == OPTIONS_WITH_VALUES
