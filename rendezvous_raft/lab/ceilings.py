@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import signal
 import time
@@ -32,13 +31,15 @@ from rendezvous_raft.lab.local_cluster import (
     local_cluster,
     until,
 )
-from rendezvous_raft.lab.report import Panel, Report, ratio
+from rendezvous_raft.lab.report import Panel, Report, Row, ratio
 from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.shims.redis import AsyncRedisShim
 
 POSTS_PER_BATCH = 100
 BACKLOG = 2_000
 """Branches that wait for the monitor in each round."""
+WORKERS_MAX = 64
+"""Each one is a process."""
 WARM_UP_S = 0.3
 SATURATED_CORES = 0.8
 """A process that used less did not get a whole core, or waited for something else."""
@@ -95,19 +96,10 @@ async def measure_ceilings(
         "Ceilings",
         "Each part is saturated alone, with its load on the same machine. A shard has three nodes,"
         " and the lower of its two rates counts. A post is three changes and a wait. Workers only"
-        " register, and each registration counts as a post. Cores: what the leader, the gateway or"
-        " the monitor used.",
-        ("kind", "load", "unit", "per_s", "cores", "per_core"),
+        " register, and each registration counts as a post. Cores: what the called node, the"
+        " gateway or the monitor used.",
+        ("kind", "unit", "per_s", "cores", "per_core", "load"),
     )
-
-    def add(kind: str, load: str, count: float, took_s: float, cpu_s: float) -> None:
-        figures = {"per_s": ratio(count, took_s), "cores": ratio(cpu_s, took_s)}
-        row = {"kind": kind, "unit": UNITS[kind], **figures, "per_core": ratio(count, cpu_s)}
-        report.rows.append(row | {"load": load})
-        if not figures["per_s"] >= 1:
-            report.problems.append(f"the {kind} did next to nothing; raise --duration")
-        if figures["cores"] < SATURATED_CORES:
-            report.setup += f" The {kind} did not use a whole core, so it may manage more."
 
     async def saturate(endpoint: str, pid: int, method: str) -> tuple[int, float, float]:
         async with load_processes(processes, Saturator, endpoints=endpoint) as loads:
@@ -119,23 +111,45 @@ async def measure_ceilings(
     announce("a shard")
     async with local_cluster(directory) as cluster:
         (leader, follower, _), changes = cluster.nodes, 1 + len(REGIONS)
-        workers = await send(LOADS["workers"], follower, directory, seconds)
-        add("shard", "workers", len(workers.latencies_ms) * changes, workers.seconds, math.nan)
+        count = min(LOADS["workers"].outstanding * processes, WORKERS_MAX)
+        load = send(LOADS["workers"]._replace(outstanding=count), follower, directory, seconds)
+        workers, cpu_s = await _with_cpu(cluster.process(follower.name).pid, load)
+        report.problems += workers.problems
         pid = cluster.process(leader.name).pid
         batches, *used = await saturate(leader.grpc_address, pid, "post")
-        add("shard", "varied", batches * POSTS_PER_BATCH * changes, *used)
+    report.tables["shard_loads"] = [
+        _row("shard", "workers", len(workers.latencies_ms) * changes, workers.seconds, cpu_s),
+        _row("shard", "varied", batches * POSTS_PER_BATCH * changes, *used),
+    ]
+    report.rows.append(min(report.tables["shard_loads"], key=lambda row: row["per_s"]))
     announce("a gateway and a monitor")
     async with _node_with_monitor(directory) as (node, url, monitor_pid):
         async with running_gateway(node.endpoints, directory / "gateway.log") as (address, gateway):
-            add("gateway", "unary-wait", *await saturate(address, gateway.pid, "call"))
-        add("monitor", "backlog", *await _drain_backlogs(node.endpoints, url, monitor_pid, seconds))
+            calls = await saturate(address, gateway.pid, "call")
+        closes = await _drain_backlogs(node.endpoints, url, monitor_pid, seconds)
+    report.rows += [_row("gateway", "unary-wait", *calls), _row("monitor", "backlog", *closes)]
+    for row in report.rows:
+        if not row["per_s"] >= 1:
+            report.problems.append(f"the {row['kind']} did next to nothing; raise --duration")
+        if row["cores"] < SATURATED_CORES:
+            report.setup += f" The {row['kind']} did not use a whole core, so it may manage more."
     report.panels = [Panel("", report.rows, "per_s", "{kind}, {load}: {unit}")]
     if not report.problems:
-        lowest_last = sorted(report.rows, key=lambda row: -row["per_s"])
-        text = Ceilings(**{row["kind"]: row["per_s"] for row in lowest_last}).as_toml()
+        text = Ceilings(**{row["kind"]: row["per_s"] for row in report.rows}).as_toml()
         await asyncio.to_thread(file.write_text, text, "utf-8")
         report.setup += f" The ceilings are in {file}."
     return report
+
+
+def _row(kind: str, load: str, count: float, took_s: float, cpu_s: float) -> Row:
+    return {
+        "kind": kind,
+        "unit": UNITS[kind],
+        "per_s": ratio(count, took_s),
+        "cores": ratio(cpu_s, took_s),
+        "per_core": ratio(count, cpu_s),
+        "load": load,
+    }
 
 
 async def _with_cpu(pid: int, load: Awaitable[Tally]) -> tuple[Tally, float]:

@@ -69,9 +69,11 @@ def test_ceilings_writes_the_file_of_the_scaler(bench, monkeypatch, tmp_path):
     monkeypatch.setitem(capacity.LOADS, "workers", capacity.Load("blocking", 2, "varied"))
     monkeypatch.setattr(ceilings, "WARM_UP_S", 0.01)
     answer = bench(f"ceilings --duration 0.3s --file {tmp_path}/c.toml")
-    assert [row["kind"] for row in answer["rows"]] == ["shard", "shard", "gateway", "monitor"]
-    workers, varied, gateway, monitor = (row["per_s"] for row in answer["rows"])
-    measured = {"shard": min(workers, varied), "gateway": gateway, "monitor": monitor}
+    assert [row["kind"] for row in answer["rows"]] == ["shard", "gateway", "monitor"]
+    measured = {row["kind"]: row["per_s"] for row in answer["rows"]}
+    loads = answer["shard_loads"]
+    assert [row["load"] for row in loads if row["cores"] > 0] == ["workers", "varied"]
+    assert measured["shard"] == min(row["per_s"] for row in loads)
     assert Ceilings.read(tmp_path / "c.toml").by_kind == pytest.approx(measured, abs=1)
 
 
