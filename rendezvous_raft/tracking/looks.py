@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress as ignore
 
@@ -23,6 +24,9 @@ from rendezvous_raft.tracking.sources import (
     Witness,
 )
 from rendezvous_raft.tracking.writes import ledger
+
+EXPLAINED_S = 0.1
+"""How long a read trusts the finding that a marker is only late. A new one costs more queries."""
 
 _log = logging.getLogger("rendezvous_raft.tracking.reads")  # as applications have configured it
 
@@ -48,6 +52,7 @@ class Looks:
         self.checkpoints: list[str] = []
         """Markers whose absence nothing excuses, because the primary may be the wrong one."""
         self._has_lost: bool | None = None
+        self._late_until_s: dict[str, float] = {}
 
     def is_on_primary(self, branch_ids: Iterable[str]) -> bool:
         """Returns whether this server has taken one of the writes from this process."""
@@ -75,7 +80,7 @@ class Looks:
             missing = [one for one in missing if one not in self.found]
             if not missing:
                 return {}
-            absent = {one: Absence.LATE for one in missing if one in self.checkpoints}
+            absent = dict.fromkeys(filter(self._is_late, missing), Absence.LATE)
             if others := {one: wanted[one] for one in missing if one not in absent}:
                 absent |= await self._explain(others)
         except Exception as error:  # noqa: BLE001 - any driver
@@ -124,6 +129,11 @@ class Looks:
             return branch_ids
         return [one for one in branch_ids if not ledger.is_committed(one, self._server)]
 
+    def _is_late(self, branch_id: str) -> bool:
+        """Returns whether a missing marker needs no explanation, because the read has to wait."""
+        until_s = self._late_until_s.get(branch_id, -math.inf)
+        return branch_id in self.checkpoints or clock.monotonic() < until_s
+
     async def _explain(self, missing: Mapping[str, str | None]) -> dict[str, Absence]:
         source, origins = self._source, {one: text or "" for one, text in missing.items()}
         absent = dict(await source.explain(self._rule, origins)) if source.explain else {}
@@ -146,6 +156,8 @@ class Looks:
                 del absent[branch_id]
             elif horizon.covered([branch_id], expired):  # It may have expired without a horizon.
                 absent[branch_id] = Absence.UNCLEAR
+            elif absence is Absence.LATE:
+                self._late_until_s[branch_id] = clock.monotonic() + EXPLAINED_S
         return absent
 
 

@@ -56,7 +56,7 @@ PAUSE_SHARE = 0.2
 """The pause between two looks, as a share of the time that the read has waited."""
 PAUSE_S_MIN = 0.001
 PAUSE_S_MAX = 0.25
-STEADY_PAUSE_S = 0.015
+STEADY_PAUSE_S = 0.007
 """Where the pauses stop growing. On average, a read notices a write half of this time late."""
 STEADY_LOOKS = 300
 """After so many of these pauses, they grow again, so that a long wait needs few more looks."""

@@ -18,7 +18,7 @@ from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, reads
 from rendezvous_raft.tracking.flavors import run_now
-from rendezvous_raft.tracking.sources import NoCheckpoint, Source
+from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Source
 
 
 class Replica:
@@ -28,7 +28,7 @@ class Replica:
 
     def __init__(self):
         self.now_s, self.lag_s, self.looks, self.is_down = 1.0, 0.0, 0, False
-        self.committed_s = {}
+        self.committed_s, self.explanations, self.deleted_s = {}, 0, math.inf
         self.reader = reads.Reader(None, None)
 
     def monotonic(self):
@@ -42,6 +42,11 @@ class Replica:
         self.looks += 1
         return [one for one in branch_ids if self.now_s >= self.committed_s[one] + self.lag_s]
 
+    async def explain(self, rule, missing):
+        self.explanations += 1
+        is_deleted = self.now_s >= self.deleted_s
+        return dict.fromkeys(missing, Absence.DELETED if is_deleted else Absence.LATE)
+
     async def is_primary(self, rule):
         return False
 
@@ -54,7 +59,9 @@ class Replica:
     def read(self, rule, move=None):
         """Returns how long a read has waited."""
         began_s, self.looks = self.now_s, 0
-        source = Source("replica", self.look, move=move, upstream=lambda: self)
+        source = Source(
+            "replica", self.look, move=move, explain=self.explain, upstream=lambda: self
+        )
         run_now(self.reader.wait([rule], source, is_async=False))
         return self.now_s - began_s
 
@@ -73,16 +80,23 @@ def replica(monkeypatch):
     return replica
 
 
-@pytest.mark.parametrize("lag_s", [0.005, 0.1, 1, 4.5])
-def test_a_read_notices_a_write_within_10_ms_on_average(replica, lag_s):
+@pytest.mark.parametrize(("lag_s", "most_ms"), [(0.005, 4), (0.1, 4), (2, 4), (4.5, 10)])
+def test_a_read_notices_a_write_soon_on_average(replica, lag_s, most_ms):
+    """The rest of 10 ms is for the last look and the read, which take no time here."""
     lags = [lag_s + step / 1_000 for step in range(0, 30, 2)]
-    assert 0 <= mean(replica.read_own_write(one) - one for one in lags) <= 0.01
+    assert 0 <= mean(replica.read_own_write(one) - one for one in lags) <= most_ms / 1_000
 
 
-@pytest.mark.parametrize(("lag_s", "most"), [(0.1, 25), (1, 85), (5, 350), (60, 1_100)])
+@pytest.mark.parametrize(("lag_s", "most"), [(0.1, 30), (1, 160), (5, 580), (60, 1_330)])
 def test_the_number_of_looks_is_bounded(replica, lag_s, most):
     replica.read_own_write(lag_s)
     assert 1 < replica.looks <= most
+    assert 1 <= replica.explanations <= 1 + 10 * lag_s
+
+
+def test_a_waiting_read_notices_that_its_marker_was_deleted(replica):
+    replica.deleted_s = replica.now_s + 0.25
+    assert 0.25 <= replica.read_own_write(math.inf) <= 0.36
 
 
 @pytest.mark.parametrize(("lag_s", "moves"), [(0.02, 0), (0.03, 1)])
