@@ -70,6 +70,8 @@ class _Writes:
     """Whether the application has an acknowledgement that a failover can void."""
     may_be_committed: bool = False
     """Whether a commit has ended with an unknown outcome."""
+    journals: bool = False
+    """Whether the marker waits for the primary's journal, as the write itself has done."""
 
 
 @dataclass(slots=True)
@@ -334,6 +336,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             witness = self._witness(markers)
             if key not in writes.by_database:
                 notes = await self._notes_of(markers, witness)
+                writes.journals = notes.needs_journal and not writes.may_be_lost
                 origin = markers.origin(notes.ids).text
                 for rule in rules:
                     await look_back(session, rule, origin, witness, markers.look)
@@ -491,7 +494,7 @@ async def _mark(
         retry = partial(_insert_again, writes.client, primary, database, write)
         if failure is None:
             try:
-                markers = Markers(writes.client, writes.member, database)
+                markers = Markers(writes.client, writes.member, database, journals=writes.journals)
                 await markers.insert([one for _, one in write.markers], connection)
             except BaseException as caught:  # noqa: BLE001 - a cancellation is raised below
                 failure = caught

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress as ignore
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -31,6 +31,7 @@ from rendezvous_raft.tracking.writes import ServerClock
 NOTES_S = 60.0
 """How often a process reads the notes of a database that it writes."""
 NOTES_MAX = 100
+_BAD_VALUE = 2
 _DUPLICATE_KEY = 11000
 _NOTES = {"_id": {"$gt": horizon.NOTE, "$lt": horizon.AFTER_NOTES}}
 
@@ -45,6 +46,9 @@ class Notes:
     clock: ServerClock = field(default_factory=ServerClock)
     expires_s: float = 0.0
     is_tidy: bool = False
+    needs_journal: bool = False
+    """Whether a majority may need the primary's journal, which is otherwise synced only every
+    100 ms. Two secondaries that vote are a majority without it, and they sync at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +65,8 @@ class Markers:
     """Its snapshot replaces the read concern."""
     collection: str | None = None
     """In a snapshot, where the branches of a shim may be."""
+    journals: bool = False
+    """Whether a write waits for the member's journal. See `Notes.needs_journal`."""
 
     def origin_text(self) -> str:
         """See `Source.origin`. The name of a replica set alone is often just `rs0`."""
@@ -102,7 +108,8 @@ class Markers:
         notes = Notes(expires_s=clock.monotonic() + NOTES_S)
         with ignore(PyMongoError, KeyError):
             notes.ids = await self._notes()
-            now = (await self._command({"hello": 1}))["localTime"]
+            hello = await self._command({"hello": 1})
+            now, notes.needs_journal = hello["localTime"], len(hello.get("hosts", ())) in (1, 2)
             notes.clock = ServerClock(int(now.replace(tzinfo=UTC).timestamp() * 1_000))
         notes.clock.stay_after(horizon.latest(notes.ids))
         return notes
@@ -152,8 +159,17 @@ class Markers:
 
     async def _write(self, command: dict[str, Any], connection: Any = None) -> None:
         # The writer must not wait for the secondaries.
-        command |= {"ordered": False, "writeConcern": {"w": 1}}
-        for error in (await self._command(command, connection)).get("writeErrors", ()):
+        concern = {"w": 1, "j": True} if self.journals else {"w": 1}
+        options = {"ordered": False, "writeConcern": concern}
+        try:
+            answer = await self._command(command | options, connection)
+        except OperationFailure as failure:
+            if not (self.journals and failure.code == _BAD_VALUE):
+                raise
+            # A storage engine without a journal refuses the option.
+            await replace(self, journals=False)._write(command, connection)  # noqa: SLF001
+            return
+        for error in answer.get("writeErrors", ()):
             if error["code"] != _DUPLICATE_KEY:
                 raise OperationFailure(error["errmsg"], error["code"])
 

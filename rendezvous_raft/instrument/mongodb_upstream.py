@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -71,7 +71,8 @@ class MongoDbUpstream:
     async def _write(self, rule: Rule, markers: Markers) -> str:
         notes = await self.notes_of(markers)
         branch_id = branch_prefix(rule.service) + notes.clock.ulid()
-        await markers.insert([branch_id])
+        journals = notes.needs_journal and self.is_majority
+        await replace(markers, journals=journals).insert([branch_id])
         if not notes.is_tidy:
             await markers.tidy(notes)
         return branch_id

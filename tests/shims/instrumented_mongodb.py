@@ -50,6 +50,7 @@ from rendezvous_raft.instrument import (
 )
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
+from rendezvous_raft.instrument.mongodb_markers import Markers
 from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.monitor.probes.mongodb import MongoDbProbe, create_index
 from rendezvous_raft.protocol import horizon
@@ -250,6 +251,39 @@ class InstrumentationContract:
 
         check()
         assert refused
+
+    @synchronous
+    @pytest.mark.parametrize(
+        ("concern", "server", "expected"),
+        [
+            (None, "real", [True]),
+            ("majority", "real", [True]),
+            (1, "real", [False]),
+            (None, "with three voters", [False]),
+            (None, "without a journal", [True, False]),
+        ],
+    )
+    @in_thread
+    def test_a_marker_waits_for_the_journal_if_a_majority_needs_it(
+        self, members, client, monkeypatch, concern, server, expected
+    ):
+        """Changed answers stand in for the other servers."""
+        send, journaled = Markers._command, []
+
+        async def note(markers, command, connection=None):
+            if any(one["_id"].startswith("posts-") for one in command.get("documents", ())):
+                journaled.append(command["writeConcern"].get("j", False))
+                if journaled[-1] and server == "without a journal":
+                    raise OperationFailure("cannot use 'j' option", 2)
+            answer = await send(markers, command, connection)
+            return answer | {"hosts": ["a", "b", "c"]} if server == "with three voters" else answer
+
+        monkeypatch.setattr(Markers, "_command", note)
+        before = members.markers()
+        with client.request():
+            members.primary.with_options(write_concern=WriteConcern(w=concern)).insert_one({})
+        assert journaled == expected
+        assert sum(one.startswith("posts-") for one in members.markers() - before) == 1
 
     @in_thread
     def test_rarer_calls_are_covered_too(self, members, client, rendezvous_server):
