@@ -9,6 +9,7 @@ The marker of a transaction follows its commit. Within it, a refused marker woul
 
 from __future__ import annotations
 
+from asyncio import current_task
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from copy import copy
@@ -17,6 +18,7 @@ from fnmatch import fnmatchcase
 from functools import cache, partial
 from importlib import import_module
 from inspect import iscoroutinefunction, signature
+from threading import get_ident
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -84,8 +86,8 @@ class _Call:
     write_concern: Any = None
     writes: _Writes = field(default_factory=_Writes)
     """Those outside of a transaction."""
-    has_ended: bool = False
-    """Tasks that pymongo starts during a call inherit it, and outlive it."""
+    runner: object = None
+    """Who executes it, until it ends. The tasks that pymongo starts meanwhile inherit the call."""
 
 
 class MongoDbInstrumentor(OrderedInstrumentor):
@@ -190,11 +192,11 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         return await self._within(_Call(effects, collection), partial(original, cursor))
 
     async def _within(self, call: _Call, execute: Callable[[], Any]) -> Any:
-        token = self._call.set(call)
+        token, call.runner = self._call.set(call), _runner()
         try:
             return await resolved(execute())
         finally:
-            call.has_ended = True
+            call.runner = None
             self._call.reset(token)
 
     async def _select(
@@ -202,7 +204,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     ) -> Any:
         member = await resolved(original(client, selector, session, *rest, **options))
         call = self._call.get()
-        if call is None or call.has_ended:
+        if call is None or call.runner != _runner():
             return member
         request, place = current_session(), call.effects.read
         if place and self.reader.observes:
@@ -374,7 +376,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         """Marks a write with `w=0`. Only on its own connection is the marker sure to follow it."""
         call = self._call.get()
         try:
-            is_writing = call and not call.has_ended and call.writes.by_database
+            is_writing = call and call.writes.by_database and call.runner == _runner()
             if call and is_writing and not call.write_concern.acknowledged:
                 await _mark(call.writes, connection=connection)
         finally:
@@ -412,6 +414,14 @@ def _either(hook: Hook, original: Hook, /, *arguments: Any, **options: Any) -> A
     """Runs a coroutine function as the hook of a function of either kind."""
     steps = hook(original, *arguments, **options)
     return steps if iscoroutinefunction(original) else run_now(steps)
+
+
+def _runner() -> object:
+    """Returns the current task, or outside of an event loop the id of the thread."""
+    try:
+        return current_task() or get_ident()
+    except RuntimeError:
+        return get_ident()
 
 
 @cache

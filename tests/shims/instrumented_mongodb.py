@@ -285,6 +285,28 @@ class InstrumentationContract:
         assert journaled == expected
         assert sum(one.startswith("posts-") for one in members.markers() - before) == 1
 
+    @pytest.mark.parametrize("members", [AsyncMongoClient], indirect=True)
+    @in_thread
+    def test_no_task_of_the_driver_sends_the_marker_of_an_unacknowledged_write(
+        self, servers, members, client, monkeypatch
+    ):
+        """A client starts its monitors within its first call, whose context they inherit."""
+        insert, senders = Markers.insert, []
+
+        async def note(markers, ids, connection=None):
+            senders.extend([asyncio.current_task()] * (connection is not None))
+            await insert(markers, ids, connection)
+
+        async def write():
+            async with AsyncMongoClient(servers.address("eu"), w=0) as new:
+                await new.blog.items.insert_one({})
+            return asyncio.current_task()
+
+        monkeypatch.setattr(Markers, "insert", note)
+        with client.request():
+            writers = [members.run(write()) for _ in range(20)]
+        assert senders == writers
+
     @in_thread
     def test_rarer_calls_are_covered_too(self, members, client, rendezvous_server):
         items, far = members.primary, members.secondary
