@@ -412,8 +412,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         )
         if effects.flushes:
             history.forget_notes()
-        announces = not self.reader.is_standalone
-        return _Marking(call, guest, write, role, history, counter, (announces, effects.flushes))
+        extras = not self.reader.is_standalone, origin if effects.flushes else None
+        return _Marking(call, guest, write, role, history, counter, extras)
 
     def _rules_for(
         self, server: str, commands: Sequence[Command], effects: Effects
@@ -539,12 +539,12 @@ class _Marking:
         role: Role,
         history: History,
         counter: Counter,
-        extras: tuple[bool, bool],
+        extras: tuple[bool, str | None],
     ) -> None:
         self.write = write
         self._counter, self._guest, self._pool = counter, guest, call.store.connection_pool
-        self._announces, flushes = extras
-        self._restored = write.replaces if flushes else ()
+        self._announces, self._flushed_origin = extras
+        self._restored = () if self._flushed_origin is None else write.replaces
         """The markers that a flush deletes, although monitors may still look for them."""
         self._identity = _identity(role, guest)
         """Empty: a marker on another connection may reach another history."""
@@ -621,6 +621,8 @@ class _Marking:
                 own = [redis_markers.lone_marker(branch_id, place)]
             if self._announces:
                 own.append(redis_markers.announcement(branch_id, rule.service, place))
+            if self._flushed_origin and not commands:  # the origin is that of the first rule
+                own.append(redis_markers.naming(place, self._flushed_origin))
             for owner, earlier in self._restored:
                 if owner is rule:
                     key, value = counters.counter_of(earlier, place.prefix)

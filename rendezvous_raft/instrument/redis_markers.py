@@ -20,7 +20,7 @@ from rendezvous_raft.instrument.redis_connection import Guest
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking.origins import Origin
+from rendezvous_raft.tracking.origins import ID_LENGTH, Origin
 from rendezvous_raft.tracking.sources import Absence
 from rendezvous_raft.tracking.writes import ServerClock
 
@@ -151,18 +151,20 @@ class History:
             origin = origin or _origin(guest, place, role, None).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S
             try:
-                stored, is_tidy = await self._read_and_tidy(guest, place, role)
+                stored, is_tidy = await self._read_and_tidy(guest, place, role, origin)
             except redis.RedisError:  # The write itself reports a broken connection.
                 stored, is_tidy = None, True
             origin = _origin(guest, place, role, stored).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
         return origin
 
-    async def _read_and_tidy(self, guest: Guest, place: Place, role: Role) -> tuple[Any, bool]:
+    async def _read_and_tidy(
+        self, guest: Guest, place: Place, role: Role, origin: str
+    ) -> tuple[Any, bool]:
         """Returns the id of the data, and whether no old counter is left."""
         origin_key, horizon_key = place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON
         registry = place.prefix + counters.REGISTRY
-        first = [("SET", origin_key, _random_digits(10), "NX"), ("MGET", origin_key, horizon_key)]
+        first = [naming(place, "" if role.histories else origin), ("MGET", origin_key, horizon_key)]
         # Proxies that know no INFO may hang up on TIME too.
         _, notes, *now = await _ask(guest, place, [*first, *[("TIME",)] * bool(role.histories)])
         if isinstance(notes, Exception):
@@ -193,6 +195,15 @@ class History:
 
 _histories: dict[str, History] = {}
 os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
+
+
+def naming(place: Place, origin: str) -> Command:
+    """Returns the command that gives data without an id that of an origin, or else a new one.
+
+    Without INFO, only this id tells a late replica from another shard, so it must outlast a flush.
+    """
+    stored = origin.rpartition(".")[2] or _random_digits(ID_LENGTH)
+    return "SET", place.prefix + counters.ORIGIN, stored, "NX"
 
 
 def lone_marker(branch_id: str, place: Place) -> Command:

@@ -48,6 +48,7 @@ from rendezvous_raft.lab.stores.redis import RedisServer
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.origins import Origin
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
 
@@ -556,6 +557,36 @@ def test_a_flush_leaves_the_markers_of_its_request(servers, connect, instrument,
             servers.replica.get("a")
         servers.resume()
         assert servers.replica.get("a") is None
+
+
+@pytest.mark.parametrize("flush", ["flushdb", "flushall", "from outside"])
+def test_a_replica_is_still_late_after_a_flush_without_info(
+    servers, connect, instrument, monkeypatch, request, flush
+):
+    monkeypatch.setattr("rendezvous_raft.instrument.redis_markers.NOTES_S", 0.0)
+    # A replica that only lags does not report a broken link, as the paused one does.
+    monkeypatch.setattr(
+        "rendezvous_raft.instrument.redis_markers.Origin",
+        lambda **fields: Origin(**fields | {"is_copy": False}),
+    )
+    rights = ["on", ">secret", "~*", "+@all", "-info"]
+    servers.primary.execute_command("ACL", "SETUSER", "without-info", *rights)
+    request.addfinalizer(lambda: servers.primary.acl_deluser("without-info"))
+    store, client = connect(username="without-info", password="secret"), instrument()  # noqa: S106
+    with client.request():
+        servers.finish(store.set("a", 1))
+    servers.pause()
+    if flush == "from outside":
+        servers.primary.flushdb()
+    else:
+        with client.request():
+            servers.finish(getattr(store, flush)())
+    with client.request():
+        servers.finish(store.set("a", 2))
+        with pytest.raises(DeadlineExceeded):
+            servers.replica.get("a")
+        servers.resume()
+        assert servers.replica.get("a") == b"2"
 
 
 def test_random_keys_and_the_size_have_no_markers(servers, connect, instrument):
