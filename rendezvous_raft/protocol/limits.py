@@ -251,7 +251,7 @@ def as_table() -> dict[str, int]:
     table = {
         name.lower(): value
         for name, value in sorted(globals().items())
-        if name.isupper() and not name.startswith("_") and isinstance(value, int)
+        if name[0] != "_" and name.endswith(("_MAX", "_MS", "_DEFAULT")) and isinstance(value, int)
     }
     for group in (StateLimits(), NodeLimits()):
         table.update(dataclasses.asdict(group))
