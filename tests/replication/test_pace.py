@@ -1,5 +1,7 @@
 """Busy members make entries larger. Distance does not, and a single caller never waits."""
 
+from __future__ import annotations
+
 import pytest
 from batching_bench import Bench
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from rendezvous_raft.core.results import BranchesClosed
 from rendezvous_raft.errors import RendezvousError
@@ -93,7 +93,7 @@ class Authorizer:
                 _permit_of(call).admit(rule, action, request)
                 return read_request(request, call)
 
-            steps = replace(steps, read=read)
+            steps = replace(cast("Any", steps), read=read)
         return replace(rpc, method=self._admitted(rpc.method, rule, action), steps=steps)
 
     def certificate_of(self, context: Context) -> bytes:
