@@ -98,7 +98,8 @@ class _Parser(argparse.ArgumentParser):
             elif one.kind == "switch":
                 add(*flags, dest=field, action="store_true", help=one.help)
             else:
-                add(*flags, dest=field, action="append", metavar=one.metavar, help=one.help)
+                metavar = one.metavar or one.kind.upper()
+                add(*flags, dest=field, action="append", metavar=metavar, help=one.help)
 
     def error(self, message: str) -> NoReturn:
         super().error(hide_passwords(message))  # it may quote a URL in the wrong place

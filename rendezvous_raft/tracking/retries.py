@@ -67,7 +67,7 @@ class Retries:
         if has_worker:
             return
         if error is not None:
-            _log.error(MARKER_FAILED, branch_id, server, error)
+            _log.error(MARKER_FAILED, branch_id, server, str(error) or type(error).__name__)
 
         def abandon(_: object) -> None:
             with self._lock:
