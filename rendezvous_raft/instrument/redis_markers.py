@@ -148,6 +148,9 @@ class History:
         origin, due_s = self._notes.get(place, ("", 0.0))
         if clock.monotonic() >= due_s:
             # Concurrent writes do not ask too.
+            server = guest.address, guest.database, place
+            if not role.histories:
+                origin = _nameless_origins.get(server, origin)
             origin = origin or _origin(guest, place, role, None).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S
             try:
@@ -156,6 +159,10 @@ class History:
                 stored, is_tidy = None, True
             origin = _origin(guest, place, role, stored).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
+            if stored and not role.histories:
+                if len(_nameless_origins) >= HISTORIES_MAX:
+                    _nameless_origins.clear()
+                _nameless_origins[server] = origin
         return origin
 
     async def _read_and_tidy(
@@ -195,6 +202,9 @@ class History:
 
 _histories: dict[str, History] = {}
 os.register_at_fork(after_in_child=_histories.clear)  # two processes must not share a counter
+_nameless_origins: dict[tuple[str, object, Place], str] = {}
+"""The last origin at each address, database and place. Without INFO, a `History` ends with its
+connection, and the next connection must still restore the same id after a flush."""
 
 
 def naming(place: Place, origin: str) -> Command:

@@ -560,8 +560,9 @@ def test_a_flush_leaves_the_markers_of_its_request(servers, connect, instrument,
 
 
 @pytest.mark.parametrize("flush", ["flushdb", "flushall", "from outside"])
+@pytest.mark.parametrize("reconnects", [False, True])
 def test_a_replica_is_still_late_after_a_flush_without_info(
-    servers, connect, instrument, monkeypatch, request, flush
+    servers, connect, instrument, monkeypatch, request, flush, reconnects
 ):
     monkeypatch.setattr("rendezvous_raft.instrument.redis_markers.NOTES_S", 0.0)
     # A replica that only lags does not report a broken link, as the paused one does.
@@ -581,6 +582,8 @@ def test_a_replica_is_still_late_after_a_flush_without_info(
     else:
         with client.request():
             servers.finish(getattr(store, flush)())
+    if reconnects:
+        store = connect(username="without-info", password="secret")  # noqa: S106
     with client.request():
         servers.finish(store.set("a", 2))
         with pytest.raises(DeadlineExceeded):
