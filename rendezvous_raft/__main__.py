@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from importlib.util import find_spec
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 
@@ -100,9 +100,11 @@ def _split(words: list[str]) -> tuple[str, list[str]]:
 def _has_click() -> bool:
     from importlib.metadata import version  # noqa: PLC0415 - loads slowly
 
-    if find_spec("click") is None:
+    try:
+        import_module("click")
+        return tuple(map(int, re.findall(r"\d+", version("click")))) >= CLICK_MIN
+    except Exception:  # noqa: BLE001 - a damaged installation must not stop `run`
         return False
-    return tuple(map(int, re.findall(r"\d+", version("click")))) >= CLICK_MIN
 
 
 def _extras(module: str, command: str, arguments: list[str]) -> str:

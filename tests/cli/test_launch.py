@@ -22,6 +22,8 @@ CLICKS = {
     "alone": f"sys.modules.update(dict.fromkeys({EXTRAS[1:]}))",
     "none": f"sys.modules.update(dict.fromkeys({EXTRAS}))",
     "old": "sys.path.insert(0, 'old')",
+    "broken": "sys.modules['click.core'] = None",
+    "unlisted": "import importlib.metadata as m; m.Distribution.discover = lambda **_: iter(())",
 }
 
 
@@ -115,7 +117,10 @@ def test_the_entry_point_knows_the_options_before_a_command() -> None:
     assert before == OPTIONS_WITH_VALUES
 
 
-@pytest.mark.parametrize(("click", "separator"), [("ours", []), ("none", []), ("old", ["--"])])
+@pytest.mark.parametrize(
+    ("click", "separator"),
+    [("ours", []), ("none", []), ("old", ["--"]), ("broken", []), ("unlisted", [])],
+)
 def test_the_application_gets_settings_and_arguments(click: str, separator: list[str]) -> None:
     script = 'echo $RENDEZVOUS_AUTO $RENDEZVOUS_ENDPOINTS $RENDEZVOUS_REGION "$@"; exit 7'
     done = rendezvous(
