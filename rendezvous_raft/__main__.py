@@ -98,12 +98,14 @@ def _split(words: list[str]) -> tuple[str, list[str]]:
 
 
 def _has_click() -> bool:
+    """Returns whether click is usable. Makes later imports treat a damaged click as missing."""
     from importlib.metadata import version  # noqa: PLC0415 - loads slowly
 
     try:
-        import_module("click")
+        import_module("click.core")  # another module may have the name `click`
         return tuple(map(int, re.findall(r"\d+", version("click")))) >= CLICK_MIN
     except Exception:  # noqa: BLE001 - a damaged installation must not stop `run`
+        sys.modules["click"] = None  # type: ignore[assignment]
         return False
 
 

@@ -23,13 +23,15 @@ CLICKS = {
     "none": f"sys.modules.update(dict.fromkeys({EXTRAS}))",
     "old": "sys.path.insert(0, 'old')",
     "broken": "sys.modules['click.core'] = None",
+    "raising": "sys.path.insert(0, 'raising')",
+    "shadowed": "sys.path.insert(0, 'shadowed')",
     "unlisted": "import importlib.metadata as m; m.Distribution.discover = lambda **_: iter(())",
 }
 
 
 @pytest.fixture(autouse=True)
 def _application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A directory with rules, and with an empty stand-in for click 7."""
+    """A directory with rules, and with stand-ins for click 7 and for damaged clicks."""
     monkeypatch.chdir(tmp_path)
     Path("rendezvous-rules.toml").write_text(RULES)
     Path("old/click-7.1.2.dist-info").mkdir(parents=True)
@@ -37,6 +39,9 @@ def _application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("old/click").mkdir()
     Path("old/click/__init__.py").touch()
     Path("old/click/core.py").touch()
+    for name, source in {"raising": "raise RuntimeError", "shadowed": ""}.items():
+        Path(name).mkdir()
+        Path(name, "click.py").write_text(source)
 
 
 def rendezvous(click: str, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -119,7 +124,7 @@ def test_the_entry_point_knows_the_options_before_a_command() -> None:
 
 @pytest.mark.parametrize(
     ("click", "separator"),
-    [("ours", []), ("none", []), ("old", ["--"]), ("broken", []), ("unlisted", [])],
+    [(one, ["--"] if one == "old" else []) for one in CLICKS],
 )
 def test_the_application_gets_settings_and_arguments(click: str, separator: list[str]) -> None:
     script = 'echo $RENDEZVOUS_AUTO $RENDEZVOUS_ENDPOINTS $RENDEZVOUS_REGION "$@"; exit 7'
