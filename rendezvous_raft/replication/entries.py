@@ -7,7 +7,6 @@ Each command is one msgpack value, which only the state machine understands.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import lru_cache
 from typing import Generic
 
 import msgpack
@@ -35,12 +34,8 @@ def encode_entry(origin: bytes, sequence: int, commands: Iterable[bytes]) -> byt
     return b"".join((header, *commands))
 
 
-@lru_cache(maxsize=16)
 def read_entry(encoded: bytes, decode_command: Callable[[object], CommandT]) -> Entry[CommandT]:
     """Decodes an entry, and its commands with `MachineKind.decode_command`.
-
-    Recent results are kept, because the leader decodes an entry that another node sent twice: to
-    check it, and to apply it.
 
     Raises:
         CodecError: they are not an entry that this version understands.

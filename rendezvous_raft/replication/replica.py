@@ -11,10 +11,13 @@ from typing import Generic
 
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.consensus import Clock
-from rendezvous_raft.replication.entries import read_entry
+from rendezvous_raft.replication.entries import Entry, read_entry
 from rendezvous_raft.replication.group_commit import GroupCommit
 from rendezvous_raft.replication.machines import CommandT, MachineKind, MachineT, ResultT
 from rendezvous_raft.types import Revision
+
+CHECKED_BYTES_MAX = 1024 * 1024
+"""How many bytes of checked entries stay decoded until they are applied."""
 
 
 class Replica(Generic[MachineT, CommandT, ResultT]):
@@ -36,6 +39,8 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
         self._listener: Callable[[Sequence[ResultT]], None] = lambda _batch: None
         self._state_replaced: Callable[[], None] = lambda: None
         self._revision_waiters: list[tuple[Revision, asyncio.Future[None]]] = []
+        self._checked: dict[bytes, Entry[CommandT]] = {}
+        self._checked_bytes = 0
 
     def set_listener(
         self, listener: Callable[[Sequence[ResultT]], None], state_replaced: Callable[[], None]
@@ -44,13 +49,25 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
         self._listener = listener
         self._state_replaced = state_replaced
 
+    def check_entry(self, encoded: bytes) -> None:
+        """Raises `CodecError` unless this version can apply an entry that another node made."""
+        if self._checked_bytes > CHECKED_BYTES_MAX:  # some of these entries may never commit
+            self._checked, self._checked_bytes = {}, 0
+        if encoded not in self._checked:
+            self._checked[encoded] = read_entry(encoded, self.kind.decode_command)
+            self._checked_bytes += len(encoded)
+
     def apply_entry(self, encoded: bytes, commits: GroupCommit | None) -> int:
         """Applies a committed entry and answers its clients. Returns its number of commands.
 
         Raises:
             CodecError: a later version wrote the entry. The engine must halt.
         """
-        entry = read_entry(encoded, self.kind.decode_command)
+        if self._checked and encoded in self._checked:
+            entry = self._checked.pop(encoded)
+            self._checked_bytes -= len(encoded)
+        else:
+            entry = read_entry(encoded, self.kind.decode_command)
         answers = self.kind.apply(self.machine, entry.commands)
         self._listener(answers)
         if commits is not None and entry.origin == self._origin:

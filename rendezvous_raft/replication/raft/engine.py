@@ -35,7 +35,7 @@ from rendezvous_raft.protocol.membership import (
     MembershipChange,
     RemoveMember,
 )
-from rendezvous_raft.replication.entries import encode_entry, read_entry
+from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.group_commit import Batch, GroupCommit
 from rendezvous_raft.replication.machines import (
     CodecError,
@@ -739,7 +739,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         if message["type"] == "forward" and self._raft.is_leader and peer in self._raft.peers:
             # Every node halts at an entry that it cannot decode, and again after each restart.
             try:
-                read_entry(message["payload"], self._kind.decode_command)
+                self._replica.check_entry(message["payload"])
             except CodecError as error:
                 raise FrameError(f"the forwarded commands cannot be read: {error}") from error
         self._raft.receive(peer, message)
@@ -808,7 +808,7 @@ class RaftReplicator(Generic[MachineT, CommandT, ResultT]):
         return addresses
 
     def _idle(self) -> None:
-        """Does what is not urgent, at the end of each turn."""
+        """Does what is not urgent, at the end of each whole turn."""
         measure_delays(self._raft)
         self._snapshots.take_if_due()
         self._snapshots.verify_if_due()

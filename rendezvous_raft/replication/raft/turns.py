@@ -4,6 +4,9 @@ Each turn does four things in order: advance the timers, commit, apply a bounded
 entries, send entries to followers. An event (message, fsync, proposal, timer) schedules one turn
 at the end of the current loop iteration. Work is therefore batched, and nothing polls (F16). Events
 that leave nothing to do need no turn (`Raft._has_news`, `Raft.awaits_disk`).
+
+A leader with distant followers takes three turns for each entry. While replies are on their way,
+most turns are *brief*: they leave the timers and the work that is not urgent to a later turn.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ SLOW_DISK_S = 0.02
 so long after the commit."""
 RESTING_TURN_S = 0.5
 """In an idle cluster, the timer takes a whole turn only so long after the last one."""
+BRIEF_TURNS_S = 0.02
+"""For so long after a whole turn, the turns of a leader can be brief."""
 DISK_CHECK_S = 1.0
 """How often a node with a full disk checks whether there is room again."""
 
@@ -55,7 +60,7 @@ class Turns:
         apply: applies the payload of an entry and returns how many commands it contained.
         apply_other: gets the index and the payload of each entry without commands.
         applied: is called after each slice of applied entries.
-        idle: is called at the end of each turn, for work that is not urgent.
+        idle: is called at the end of each whole turn, for work that is not urgent.
         slice_s: how long a turn may apply entries before other callbacks get the loop.
         clock: the time.
         observer: receives facts for metrics.
@@ -88,7 +93,7 @@ class Turns:
         self._stopped = False
         self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_due_s = 0.0
+        self._timer_due_s = self._brief_until_s = 0.0
         self._commit_timer: asyncio.TimerHandle | None = None
         self._slow_disk_timer: asyncio.TimerHandle | None = None
         self._disk_check_due_s = 0.0
@@ -125,29 +130,41 @@ class Turns:
         self.last_s = self._clock.monotonic_s()
         raft = self._raft
         try:
-            due_s = raft.tick()
-            make_due_change(raft)
-            has_committed = raft.advance_commit()
-            if raft.advance_announcement() or has_committed:
-                self._send_commit_index_soon()
-            if has_committed and raft.announced_index and self._slow_disk_timer is None:
-                self._help_slow_disks(0)
-            raft.log.store_commit_index(raft.commit_index)
-            if self._apply_slice():
-                self.wake()
-            if raft.is_leader:
-                raft.replicate_all()
-            self._check_full_disk()
-            if not self._stopped:
-                self._idle()
+            if self.last_s < self._brief_until_s and raft.awaits_voters:
+                self._advance_log()
+            else:
+                self._take_whole()
         except Exception as error:  # noqa: BLE001
             raft.host.halt(f"{type(error).__name__}: {error}")
         self._observer.ticked(self._clock.monotonic_s() - self.last_s)
         if self._turn_ended is not None:
             self._turn_ended.set_result(None)
             self._turn_ended = None
+
+    def _take_whole(self) -> None:
+        due_s = self._raft.tick()
+        self._brief_until_s = self.last_s + BRIEF_TURNS_S if self._raft.is_leader else 0.0
+        make_due_change(self._raft)
+        self._advance_log()
+        self._check_full_disk()
+        if not self._stopped:
+            self._idle()
         if not self._stopped:
             self._schedule(due_s)
+
+    def _advance_log(self) -> None:
+        """Commits, applies and replicates."""
+        raft = self._raft
+        has_committed = raft.advance_commit()
+        if raft.advance_announcement() or has_committed:
+            self._send_commit_index_soon()
+        if has_committed and raft.announced_index and self._slow_disk_timer is None:
+            self._help_slow_disks(0)
+        raft.log.store_commit_index(raft.commit_index)
+        if self._apply_slice():
+            self.wake()
+        if raft.is_leader:
+            raft.replicate_all()
 
     def _schedule(self, due_s: float) -> None:
         """Sets the timer for the next turn. A timer that rings earlier sets the next one then."""
@@ -160,7 +177,7 @@ class Turns:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._timer_rang)
 
     def _timer_rang(self) -> None:
-        self._timer = None
+        self._timer, self._brief_until_s = None, 0.0
         is_recent = self._clock.monotonic_s() - self.last_s < RESTING_TURN_S
         if self._stopped or self._turn_ended or not (is_recent and self._raft.is_resting):
             self.take()

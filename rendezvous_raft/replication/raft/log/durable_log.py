@@ -603,9 +603,9 @@ class DurableLog:
         if work.void:
             self._worker.watch(self._worker.run(self._remove, work.void))
         self._spare.prepare()
-        if self.synced < self.position:
-            self._begin_round()
         self._on_synced()
+        if self.synced < self.position:
+            self._schedule_round()  # after the answers that this sync has made possible
 
     def _remove(self, paths: Sequence[Path]) -> None:
         """Removes files that are no longer needed.

@@ -19,7 +19,8 @@ from rendezvous_raft.replication.raft.log.files import StorageError, is_full
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_Call: TypeAlias = tuple[Callable[[], Any], asyncio.Future[Any]]
+_Then: TypeAlias = Callable[[asyncio.Future[Any]], None] | None
+_Call: TypeAlias = tuple[Callable[[], Any], asyncio.Future[Any], _Then]
 
 
 class SyncWorker:
@@ -53,7 +54,7 @@ class SyncWorker:
 
     def submit(self, call: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
         """Runs a call, and then calls `then` on the event loop."""
-        self._begin(call).add_done_callback(then)
+        self._begin(call, then)
 
     def watch(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Starts a background task. An exception in it is a failure."""
@@ -74,14 +75,17 @@ class SyncWorker:
             self._calls.put(None)
             self._thread.join()
 
-    def _begin(self, call: Callable[[], T]) -> asyncio.Future[T]:
+    def _begin(self, call: Callable[[], T], then: _Then = None) -> asyncio.Future[T]:
         loop = asyncio.get_running_loop()
         if self._executor is not None:
-            return loop.run_in_executor(self._executor, call)
+            future = loop.run_in_executor(self._executor, call)
+            if then is not None:
+                future.add_done_callback(then)
+            return future
         if not self._thread.is_alive():
             self._thread.start()  # raises `RuntimeError` if `close` has ended it
-        future: asyncio.Future[T] = loop.create_future()
-        self._calls.put((call, future))
+        future = loop.create_future()
+        self._calls.put((call, future, then))
         return future
 
     def _watched(self, task: asyncio.Task[None]) -> None:
@@ -91,10 +95,10 @@ class SyncWorker:
 
 
 def _serve(calls: SimpleQueue[_Call | None]) -> None:
-    for call, future in iter(calls.get, None):
+    for call, future, then in iter(calls.get, None):
         if not future.cancelled():
             with suppress(RuntimeError):  # the loop was closed, so nobody waits
-                future.get_loop().call_soon_threadsafe(_finish, future, *_outcome_of(call))
+                future.get_loop().call_soon_threadsafe(_finish, future, then, *_outcome_of(call))
 
 
 def _outcome_of(call: Callable[[], object]) -> tuple[object, BaseException | None]:
@@ -104,10 +108,14 @@ def _outcome_of(call: Callable[[], object]) -> tuple[object, BaseException | Non
         return None, error
 
 
-def _finish(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+def _finish(
+    future: asyncio.Future[Any], then: _Then, result: object, error: BaseException | None
+) -> None:
     if future.cancelled():
         return
     if error is None:
         future.set_result(result)
     else:
         future.set_exception(error)
+    if then is not None:
+        then(future)  # a callback of the future would wait for one more iteration of the loop
