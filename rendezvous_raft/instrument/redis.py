@@ -244,10 +244,10 @@ class RedisInstrumentor(OrderedInstrumentor):
                 role, peer = await self._role(guest, ROLE_S), self._peer(guest)
             origin = await self._prepare_write(session, guest, peer, written, effects, role)
             if origin and History.of(peer.witness.identity).is_cluster:
-                if self.reader.observes:  # With asyncio, nobody would catch a refusal from here.
+                if self.reader.observes:
                     observations.note(observations.Finding.REFUSED, "", place_in_application())
-                else:
-                    self._write_to_cluster(written, call.commands)
+                else:  # Released versions accept this write with any rule.
+                    _count_write_to_cluster(written[0])
                 role = None
                 if call.checkpoint is not None:
                     call.checkpoint += written
@@ -530,18 +530,20 @@ class RedisInstrumentor(OrderedInstrumentor):
         written = list(keys_of([command], written=True))
         servers = nodes.startup_nodes if written else ()
         if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
-            self._write_to_cluster(rules, [command])
+            if self.reader.observes or not all(policy_of(one).never_fails for one in rules):
+                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
+            else:
+                _count_write_to_cluster(rules[0])
         return original(store, *command, **options)
 
-    def _write_to_cluster(self, rules: list[Rule], commands: Sequence[Command]) -> None:
-        """Refuses a write, or else counts it, because no read will know of it."""
-        instead = f"{NO_CLUSTER}. Use a server without cluster mode."
-        if self.reader.observes or not all(policy_of(one).never_fails for one in rules):
-            for command in commands:
-                self.refuse(keys_of([command], written=True), text(command[0]), instead)
-        if not self.reader.observes:
-            is_news = reported.add((NO_CLUSTER, rules[0].service))
-            evidence.count(evidence.Reason.CANNOT_KNOW, instead if is_news else "")
+
+_LEAVE_CLUSTER = f"{NO_CLUSTER}. Use a server without cluster mode."
+
+
+def _count_write_to_cluster(rule: Rule) -> None:
+    """Counts the write itself, because no read will know of it."""
+    is_news = reported.add((NO_CLUSTER, rule.service))
+    evidence.count(evidence.Reason.CANNOT_KNOW, _LEAVE_CLUSTER if is_news else "")
 
 
 _Step = tuple[Command, int | None, bool]

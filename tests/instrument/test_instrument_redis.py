@@ -616,10 +616,10 @@ def test_cluster_mode_is_recognised_behind_a_plain_client(cluster_port, monkeypa
         with connected(user, prefix=prefix, **generated()) as store:
             assert store.set("post", "counted")
         with connected(user, prefix=prefix) as store:
-            with pytest.raises(NotSupported, match="without cluster mode"):
-                store.set("post", "refused")
-            assert store.get("post") == b"counted"
-    assert (costs.counted, len(costs.warnings)) == ({"cannot_know": 3}, 1)
+            assert store.set("post", "strict")
+            assert store.pipeline().append("post", " rule").execute() == [11]
+            assert store.get("post") == b"strict rule"
+    assert (costs.counted, len(costs.warnings)) == ({"cannot_know": 9}, 1)
     with connected(None, fresh=True, **generated()) as store:
         store.get("post")
     assert costs.counted["no_checkpoint"] == 1
