@@ -322,7 +322,7 @@ class _MysqlReplica(Replica):
         await self._check_filters()
         if not (is_source or _is_on(self._variables, "read_only", "innodb_read_only")):
             raise Unrelated("the replica takes writes. Set its `read_only`")
-        # A copy may have kept the `server_id` of its original, but has markers of its own.
+        # A copy may have kept the original's `server_id`, but the original lacks its new markers.
         proof.shared_s = SHARED_S
         is_named |= is_source
         verdict = await self._compare_markers(ask_primary, is_named=is_named, written=written)

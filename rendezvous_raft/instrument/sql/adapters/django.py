@@ -26,7 +26,7 @@ from rendezvous_raft.tracking.flavors import run_now
 
 _VENDORS = {"mysql", "postgresql"}
 _factories: dict[str, tuple[object, _Database | None]] = {}
-"""By alias, each after the settings that it was made for."""
+"""For each alias: the settings of the database, and the factory that was made from them."""
 
 
 def hooks() -> Iterable[tuple[Any, str, Hook]]:
@@ -48,7 +48,7 @@ class _Database(MapperFactory):
         super().__init__(is_mysql=database.vendor == "mysql", is_async=False)
         self._kind, self._alias = database.__class__, database.alias
         self.settings = database.settings_dict
-        # A backend with a pool of its own has to take its connections back.
+        # A backend that overrides `close` may pool its connections, so we must not close them.
         ends = (getattr(self._kind, name) for name in ("close", "_close"))
         self.is_usable = all(one.__module__.startswith("django.") for one in ends)
 
