@@ -1,6 +1,6 @@
 """Small services of the operating system and of the Python installation.
 
-`Logger` has no file of its own, because every start of the SDK loads it.
+`Logger` is defined here, because a separate module would add an import to every start of the SDK.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
     def __init__(self, name: str) -> None:
         super().__init__(logging.getLogger(name))
         self._canary = logging.getLogger(f"{name}._canary")
-        """Nobody names it, so it is only ever disabled together with all others."""
+        """No configuration names this logger, so it is disabled only together with all others."""
 
     def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - the name in the base class
         """Returns whether a message of this level would be logged."""

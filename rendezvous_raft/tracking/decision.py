@@ -67,7 +67,7 @@ class Gap(Enum):
     UNWATCHED = auto()
     """The server lacks a write that the monitors have found, and may hold other data."""
     NAMELESS = auto()
-    """The server lacks a write and seems to hold other data, but does not say whom it follows."""
+    """The server lacks a write and seems to hold other data, but does not name its primary."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
