@@ -1,8 +1,8 @@
 """Plants a seeded sample of small bugs, and prints those that no test finds.
 
 Cosmic Ray makes the mutants. Its own runner gives each one the whole suite, so this script chooses
-the tests instead: those that run the changed line, the quickest first. It works on a copy of the
-checkout, and continues where it was interrupted. The exit status is 1 if a mutant has survived.
+the tests instead: the quick ones that run the changed line. It works on a copy of the checkout,
+and continues where it was interrupted. The exit status is 1 if a mutant has survived.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from __future__ import annotations
 import argparse
 import ast
 import difflib
+import functools
+import gc
 import hashlib
 import importlib
 import importlib.util
 import itertools
 import json
+import multiprocessing
 import os
 import random
 import re
@@ -26,18 +29,28 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
 from coverage import CoverageData
 
 ROOT = Path(__file__).resolve().parents[1]
 CODE = ("core", "node", "tracking", "replication/raft/rules", "replication/raft/state_checks.py")
-TESTS = (
-    *("core", "node", "tracking", "replication", "server", "shims", "instrument"),
-    *("suites/simulation", "suites/service", "suites/visibility"),
+TESTS = ("core", "node", "replication", "tracking", "suites/shards", "suites/visibility")
+WITHOUT_CLOCK = re.compile(
+    r"tests/(core/|node/test_node_|replication/test_(rules_|state_checks)|suites/shards/"
+    r"|suites/visibility/test_visibility_"
+    r"|tracking/test_(decision|demands|fresh_reads|origins|reads_standalone|reads_with_needs))"
 )
+"""These tests run in virtual time or in none, so a busy machine cannot make them fail."""
+PLUGINS = ("_hypothesis_pytestplugin", "pytest_asyncio.plugin", "pytest_timeout", "time_machine")
+PRELOADED = (
+    *("aiohttp.web", "cryptography.x509", "grpc.aio", "grpc_reflection.v1alpha.reflection", "pdb"),
+    *("hypothesis.stateful", "prometheus_client", "pydantic_settings", "pysyncobj", "structlog"),
+)
+"""Imported once, before the forks. None of them may import the product."""
 OPERATORS = re.compile(
     r"core/(AddNot|NumberReplacer|ZeroIterationForLoop|Replace[A-Za-z]+With[A-Za-z]+"
     r"|ReplaceUnaryOperator_Delete_\w+"
@@ -45,27 +58,28 @@ OPERATORS = re.compile(
     r"|ReplaceComparisonOperator_(Eq_NotEq|NotEq_Eq|Is_IsNot|IsNot_Is|LtE?_LtE?|GtE?_GtE?))"
 )
 """Mistakes that people make. Any test finds `<<` in place of `+`, which would flatter the score."""
-FIRST_ROUND = 20
-"""Tests in the first process. Each further one gets ten times as many, and imports more files."""
 
 
 def main() -> int:
     """Judges each mutant of the sample that has no verdict yet, and prints all survivors."""
     asked = _arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    gc.set_threshold(20_000)  # Parsing and importing leave little garbage.
     copy = Copy(asked.directory.resolve())
-    mutants = list(itertools.islice(draw(copy.originals, asked.code, asked.seed), asked.mutants))
+    mutants = copy.sample(asked.code, asked.seed, asked.mutants)
+    for module in PLUGINS + PRELOADED:
+        importlib.import_module(module)
+    gc.freeze()
     suites = [copy.record(path, asked.code) for path in asked.tests]
+    versions = [copy.renew(path) for path in asked.again]
+    newer = [copy.record(" ".join(asked.again), asked.code, *versions)] if versions else []
     outcomes, seconds = Counter[str](), 0.0
     for number, mutant in enumerate(mutants, 1):
-        tests = {name: s for suite in suites for name, s in suite.tests_of(mutant).items()}
-        file = copy.file_for("verdict", mutant.diff, *sorted(tests))
-        if not file.exists():
-            began_s = time.monotonic()
-            verdict = [*judge(copy, mutant, tests), time.monotonic() - began_s]
-            file.with_suffix(".new").write_text(json.dumps(verdict))
-            file.with_suffix(".new").replace(file)
-        outcome, detail, took_s = json.loads(file.read_text())
+        outcome, detail, took_s = verdict(copy, mutant, suites, asked.seconds)
+        if outcome != "found" and newer:
+            later = verdict(copy, mutant, newer, asked.seconds)
+            if later[0] == "found":
+                outcome, detail, took_s = later
         outcomes[outcome] += 1
         seconds += took_s
         _say(f"{number}/{len(mutants)} {mutant.path}:{mutant.line} {outcome} {detail}")
@@ -91,8 +105,9 @@ class Mutant:
         old, new = (text.splitlines(keepends=True) for text in (self.original, self.changed))
         return "".join(difflib.unified_diff(old, new, f"a/{self.path}", f"b/{self.path}"))
 
+    @functools.cached_property
     def statement_line(self) -> int | None:
-        """Returns the first line of the changed statement, or None if the import runs it."""
+        """The first line of the changed statement, or None if the import runs it."""
         starts = [
             node.lineno
             for function in ast.walk(ast.parse(self.original))
@@ -127,6 +142,7 @@ def draw(root: Path, code: Sequence[str], seed: int) -> Iterator[Mutant]:
             yield Mutant(file.relative_to(root).as_posix(), line, text, changed)
 
 
+@functools.lru_cache
 def _behaviour(text: str) -> str | None:
     """Returns a module without its types and decorators, or None if it is not valid Python."""
     try:
@@ -147,6 +163,7 @@ def _behaviour(text: str) -> str | None:
 class Suite:
     """The tests of one path that pass without a mutant, their durations, and their lines."""
 
+    key: str
     tree: Path
     seconds: dict[str, float]
     coverage: CoverageData
@@ -154,7 +171,9 @@ class Suite:
     def tests_of(self, mutant: Mutant) -> dict[str, float]:
         """Returns the tests that run the mutant's line. For a constant, any line of its file."""
         by_line = self.coverage.contexts_by_lineno(str(self.tree / mutant.path))
-        if (start := mutant.statement_line()) is None:
+        if not by_line:
+            return {}
+        if (start := mutant.statement_line) is None:
             contexts = list(itertools.chain(*by_line.values()))
         else:  # Python reports not every line of a long statement.
             contexts = by_line.get(mutant.line) or by_line.get(start, [])
@@ -185,9 +204,24 @@ class Copy:
         """Returns the file for a result that depends on these inputs."""
         return self.directory / f"{kind}-{hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]}"
 
-    def record(self, path: str, code: Sequence[str]) -> Suite:
-        """Runs the tests of a path without a mutant, unless an earlier run has done so."""
-        reports, lines = (self.file_for(kind, path, *code) for kind in ("reports", "lines"))
+    def sample(self, code: Sequence[str], seed: int, size: int) -> list[Mutant]:
+        """Draws the mutants, unless an earlier run has done so."""
+        file = self.file_for("sample", str(seed), str(size), *code)
+        if not file.exists():
+            mutants = itertools.islice(draw(self.originals, code, seed), size)
+            _store(file, [astuple(mutant) for mutant in mutants])
+        return [Mutant(*fields) for fields in json.loads(file.read_text())]
+
+    def renew(self, path: str) -> str:
+        """Takes a file of tests from the checkout for this run, and returns its text."""
+        shutil.copy2(ROOT / path, self.tree / path)
+        return (self.tree / path).read_text(encoding="utf-8")
+
+    def record(self, path: str, code: Sequence[str], *versions: str) -> Suite:
+        """Runs the tests of some paths without a mutant, unless an earlier run has done so."""
+        reports, lines = (
+            self.file_for(kind, path, *code, *versions) for kind in ("reports", "lines")
+        )
         if not reports.exists():
             _say(f"recording which lines the tests in {path} run")
             settings = self.directory / "coverage.ini"
@@ -197,7 +231,12 @@ class Copy:
                 "disable_warnings = no-data-collected\n"
             )
             options = "--cov", f"--cov-config={settings}", "--cov-context=test", "--cov-report="
-            if self._pytest(path, "-m", "not long", *options) not in (0, 1):
+            if self._pytest(
+                [*path.split(), "-m", "not slow", "-p", "pytest_cov.plugin", *options]
+            ) not in (
+                0,
+                1,
+            ):
                 sys.exit(f"pytest could not run {path}; see {self.log}")
             (self.directory / "reports").rename(reports)
         seconds, unusable = defaultdict[str, float](float), set()
@@ -210,7 +249,8 @@ class Copy:
         )
         coverage = CoverageData(lines)
         coverage.read()
-        return Suite(self.tree, {one: seconds[one] for one in seconds.keys() - unusable}, coverage)
+        usable = {one: seconds[one] for one in seconds.keys() - unusable}
+        return Suite(lines.name, self.tree, usable, coverage)
 
     @contextmanager
     def planted(self, mutant: Mutant) -> Iterator[None]:
@@ -226,60 +266,113 @@ class Copy:
             shutil.copy2(self.originals / mutant.path, file)
             bytecode.unlink(missing_ok=True)
 
-    def first_failure(self, names: Sequence[str], seconds: dict[str, float]) -> str | None:
-        """Runs tests in this order, and returns the first that fails, hangs or cannot start."""
-        chosen = self.directory / "chosen"
-        chosen.write_text(json.dumps(names))
-        files = sorted({name.partition("::")[0] for name in names})
-        timeout_s = 120 + 5 * sum(seconds[name] for name in names)
-        if self._pytest("-x", "--tb=line", f"--chosen={chosen}", *files, timeout_s=timeout_s) == 0:
+    def first_failure(self, *rounds: dict[str, float]) -> tuple[str, str] | None:
+        """Returns the first test that fails, hangs or cannot start, and its last report."""
+        runs = []
+        for number, seconds in enumerate(rounds):
+            chosen = self.directory / f"chosen-{number}"
+            chosen.write_text(json.dumps(seconds))
+            runs.append(["--tb=no", f"--chosen={chosen}", *sorted(set(map(_file, seconds)))])
+        if self._pytest(*runs) == 0:
             return None
         reports = _read_reports(self.directory / "reports")
-        return str(reports[-1][0]) if reports else names[0]
+        if not reports:  # The mutant breaks an import of conftest.py.
+            return next(iter(rounds[0])), "started"
+        name, outcome, _ = reports[-1]
+        return name, outcome
 
-    def _pytest(self, *arguments: str, timeout_s: float | None = None) -> int | None:
-        """Returns the exit status, or None after the timeout."""
-        reports = self.directory / "reports"
-        reports.write_text("")
-        command = [sys.executable, "-m", "pytest", "-q", "-p", "no:randomly", "--seed=1"]
-        command += ["-p", "scripts.mutate_plugin", f"--reports={reports}", *arguments]
-        variables = {**os.environ, "PYTHONPATH": str(self.tree), "PYTHONHASHSEED": "1"}
-        with self.log.open("w") as log:
-            process = subprocess.Popen(
-                command,
-                cwd=self.tree,
-                env=variables,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+    def _pytest(self, *runs: list[str]) -> int | None:
+        """Runs pytest with each list of arguments in one fork, and returns the first bad status."""
+        (self.directory / "reports").write_text("")
+        process = multiprocessing.get_context("fork").Process(target=self._in_fork, args=runs)
+        process.start()
+        assert process.pid is not None  # noqa: S101 - for the type checker
         try:
-            return process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            return None
+            process.join()
         finally:
-            process.send_signal(signal.SIGINT)  # lets the fixtures stop their servers
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(10)
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+                os.killpg(process.pid, signal.SIGKILL)  # with the servers of its fixtures
+        return process.exitcode
+
+    def _in_fork(self, *runs: list[str]) -> None:
+        os.setsid()
+        os.chdir(self.tree)
+        sys.path[0] = str(self.tree)
+        os.environ.update(PYTHONPATH=str(self.tree), PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+        with self.log.open("w") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        common = ["-q", "--seed=1", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
+        common += [f"--reports={self.directory}/reports", f"--basetemp={self.directory}/files"]
+        ours = "rendezvous_raft.testing.pytest_plugin", "scripts.mutate_plugin"
+        plugins = list(map(importlib.import_module, PLUGINS + ours))
+        status = next(filter(None, (pytest.main(common + one, plugins) for one in runs)), 0)
+        sys.stdout.flush()
+        os._exit(status)  # A mutant may have left a thread that never ends.
+
+
+def verdict(copy: Copy, mutant: Mutant, suites: Sequence[Suite], limit_s: float) -> list[Any]:
+    """Returns the outcome, its detail and the seconds taken, from an earlier run if possible."""
+    file = copy.file_for("verdict", mutant.diff, str(limit_s), *(one.key for one in suites))
+    if not file.exists():
+        began_s = time.monotonic()
+        tests = {name: s for suite in suites for name, s in suite.tests_of(mutant).items()}
+        _store(file, [*judge(copy, mutant, _within(limit_s, tests)), time.monotonic() - began_s])
+    return list(json.loads(file.read_text()))
 
 
 def judge(copy: Copy, mutant: Mutant, seconds: dict[str, float]) -> tuple[str, str]:
     """Returns what became of a mutant, and through which tests."""
-    left, count = sorted(seconds, key=lambda name: (seconds[name], name)), FIRST_ROUND
-    while left:
-        names, left, count = left[:count], left[count:], 10 * count
+    if not seconds:
+        return "not run", "by any test"
+    with copy.planted(mutant):
+        failure = copy.first_failure(*_rounds(mutant, seconds))
+    if failure is None:
+        return "survived", f"{len(seconds)} tests"
+    name, report = failure
+    if report != "failed" or not WITHOUT_CLOCK.match(name):
+        alone = {name: seconds[name]}
+        if copy.first_failure(alone):
+            return "undecided", f"because {name} also fails without it"
         with copy.planted(mutant):
-            failed = copy.first_failure(names, seconds)
-        if failed is not None:
-            # The same files and the same earlier tests, because either may be the real cause.
-            control = names if failed == names[0] else names[: names.index(failed) + 1]
-            if copy.first_failure(control, seconds) is None:
-                return "found", f"by {failed}"
-            return "undecided", f"because the tests also fail without it, near {failed}"
-    return ("survived", f"{len(seconds)} tests") if seconds else ("not run", "by any test")
+            if not copy.first_failure(alone):
+                return "undecided", f"because {name} failed only once"
+    return "found", f"by {name}"
+
+
+def _within(limit_s: float, seconds: dict[str, float]) -> dict[str, float]:
+    """Returns the tests that fit into a time. Each file gets an equal share for its quickest."""
+    used_s, ends_s = defaultdict[str, float](float), {}
+    for name in sorted(seconds, key=lambda name: (seconds[name], name)):
+        ends_s[name] = used_s[_file(name)] = used_s[_file(name)] + seconds[name]
+    chosen = {}
+    for name in sorted(ends_s, key=ends_s.__getitem__):
+        chosen[name] = seconds[name]
+        if (limit_s := limit_s - seconds[name]) <= 0:
+            break
+    return chosen
+
+
+def _rounds(mutant: Mutant, seconds: dict[str, float]) -> list[dict[str, float]]:
+    """Splits the tests by file, so that most mutants cost the import of only two files."""
+    path, counts = Path(mutant.path), Counter(map(_file, seconds))
+    files = sorted(
+        counts, key=lambda one: (path.parts[1] not in one, path.stem not in one, -counts[one], one)
+    )
+    rounds: list[dict[str, float]] = [{}, {}, {}]
+    for name in sorted(seconds, key=lambda name: (seconds[name], name)):
+        is_late = seconds[name] > 0.2 or path.parts[1] not in _file(name)
+        rounds[2 if is_late else int(_file(name) not in files[:2])][name] = seconds[name]
+    return list(filter(None, rounds))
+
+
+def _file(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def _store(file: Path, value: object) -> None:
+    file.with_suffix(".new").write_text(json.dumps(value))
+    file.with_suffix(".new").replace(file)
 
 
 def _read_reports(file: Path) -> list[Any]:
@@ -299,15 +392,19 @@ def _arguments() -> argparse.Namespace:
     code, tests = [f"rendezvous_raft/{one}" for one in CODE], [f"tests/{one}" for one in TESTS]
     parser.add_argument("--mutants", type=int, default=100, help="the size of the sample")
     parser.add_argument("--seed", type=int, default=1, help="chooses the sample")
+    parser.add_argument("--seconds", type=float, default=30, help="of tests for one mutant")
     parser.add_argument("--code", nargs="+", default=code, help="where to plant the bugs")
     parser.add_argument("--tests", nargs="+", default=tests, help="the tests to choose from")
     parser.add_argument(
         "--directory", type=Path, default="build/mutation", help="for the copy and the results"
     )
+    parser.add_argument(
+        "--again", nargs="+", default=[], metavar="FILE", help="newer tests and their helpers"
+    )
     asked = parser.parse_args()
     if asked.mutants < 1:
         parser.error("--mutants must be at least 1")
-    for path in map(Path, asked.code + asked.tests):
+    for path in map(Path, asked.code + asked.tests + asked.again):
         if path.is_absolute() or ".." in path.parts or not (ROOT / path).exists():
             parser.error(f"{path} is not a path from the root of the checkout")
     return asked
