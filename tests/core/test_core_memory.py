@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rendezvous_raft.core import memory, results
 from rendezvous_raft.core.memory import PAGE_IDS_MAX, ExpiredIds
 
 
@@ -38,3 +39,32 @@ def test_pages_are_short_and_make_an_equal_set() -> None:
     assert all(name in copy for name in ids(1, 10 * PAGE_IDS_MAX))
     copy.forget(1, pages_max=3)
     assert len(copy) == 9 * PAGE_IDS_MAX
+
+
+def test_an_id_is_not_found_across_two_hashes(monkeypatch) -> None:
+    monkeypatch.setattr(memory, "_hash_of", str.encode)
+    (expired := ExpiredIds()).add(["..01234567", "..89abcdeX", "..XXXXXXXX"], 1)
+    assert [name in expired for name in ("..12345678", "..XXXXXXXX")] == [False, True]
+    assert expired.size_bytes == 90
+
+
+def test_answers_leave_oldest_first_and_give_their_memory_back() -> None:
+    answers, two = (
+        memory.Answers(),
+        results.BranchesRegistered("r", ("a", "b"), already_existed=False),
+    )
+    kinds = (
+        results.Nothing(),
+        two,
+        results.ManyRegistered(1, ((0, two),)),
+        results.BranchesClosed((None,) * 2),
+    )
+    for time_ms, result in enumerate(kinds):
+        answers.add(memory.Answer(time_ms, b"same", result))
+    for time_ms, size in enumerate([400, 600, 1_000, 416]):
+        assert [answers.has_from(time_ms - 1), answers.has_from(time_ms)] == [False, True]
+        assert answers.get(b"same").time_ms == 3
+        before = answers.size_bytes
+        answers.forget(3, 1)
+        assert before - answers.size_bytes == size
+    assert (answers.size_bytes, answers.get(b"same"), answers.has_from(9)) == (0, None, False)

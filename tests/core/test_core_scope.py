@@ -302,3 +302,28 @@ def test_names_that_were_never_used_cost_no_look_at_the_branches(
         assert log.blocking(scope(region=f"r{number}")) == []
         assert log.blocking(scope(f"s{number}")) == []
         assert log.blocking(scope("filler", tag=f"t{number}")) == []
+
+
+@pytest.mark.parametrize(
+    ("asked", "unknown", "status"),
+    [
+        (scope(), "", "OPEN"),
+        (scope("post", region="eu", tag="t", waiter="mail"), "", "OPEN"),
+        (scope("post", region="us"), "", "CLOSED"),
+        (scope("post", region="ap"), "place", "UNKNOWN"),
+        (scope("mail", region="ap"), "", "CLOSED"),
+        (scope("mail"), "", "OPEN"),
+        (scope("post"), "", "OPEN"),
+        (scope(region="ap"), "", "OPEN"),
+        (scope("mail", tag="t"), "tag", "CLOSED"),
+        (scope(tag="t", waiter="other"), "waiter_service", "OPEN"),
+        (scope("other"), "place", "UNKNOWN"),
+    ],
+)
+def test_the_original_judges_each_part_of_a_scope_by_itself(asked, unknown, status):
+    log = Log()
+    log.add(branch("p", "eu", "us", tag="t"), branch("m", service="mail"))
+    log.close("p", "us")
+    known = (part != unknown for part in ("place", "tag", "waiter_service"))
+    assert queries.recognise(log.request(), asked) == queries.Recognition(*known)
+    assert queries.regional_status(log.machine.state, log.request(), asked).name == status

@@ -221,6 +221,7 @@ class NodeBench:
         assert not waits._timed_out
         assert waits.impatient._timers == waits.impatient._without_timer == {}
         assert self.node._awaited_branches._futures == {}
+        assert self.node._awaited_branches._awaiting_first == 0
         assert len(self.node._request_streams) == 0
         assert self.node._request_streams._watchers == {}
         assert self.node._admission.waits == 0

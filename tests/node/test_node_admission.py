@@ -13,6 +13,7 @@ from node_bench import R1, NodeBench, branch, close, failure_of
 from chaos.benches.virtual_time import VirtualLoop, settle
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import ExpireRequests, Pulse
+from rendezvous_raft.node.admission import MESSAGES_PER_TURN_MAX
 from rendezvous_raft.node.calls import NumberedRegistration
 from rendezvous_raft.protocol import limits
 from rendezvous_raft.protocol.limits import NodeLimits
@@ -165,3 +166,17 @@ def test_every_limit_that_is_refused_by_stands_in_the_table() -> None:
     for name, value in limits.as_table().items():
         assert value > 0
         assert re.search(r"_(max|ms|default)$", name), name
+
+
+async def test_messages_take_turns_with_a_pause_that_follows_their_cost(bench, monkeypatch):
+    loop, pauses = asyncio.get_running_loop(), []
+    for turn in 1, 2:
+        with monkeypatch.context() as patch:
+            patch.setattr(loop, "call_later", lambda *pause: pauses.append(pause))
+            for _ in range(MESSAGES_PER_TURN_MAX):
+                await bench.node._admission.turn_for_message()
+            patch.setattr(loop, "time", (loop.time() + 2).__float__)
+            await settle()
+        assert [one[0] for one in pauses] == pytest.approx([6] * turn)
+        assert bench.node._admission._message_places.locked()
+        pauses[-1][1]()

@@ -17,6 +17,7 @@ from node_bench import (
     failure_of,
     key,
     scope,
+    session,
 )
 
 from chaos.benches.virtual_time import advance, settle
@@ -406,3 +407,40 @@ async def test_there_are_not_too_many_watches() -> None:
     await again.next()
     await again.close()
     await bench.close()
+
+
+async def test_what_is_overdue_has_no_time_left(bench: NodeBench) -> None:
+    bench.opened(branch("b", "eu"))
+    bench.elsewhere(BeginWait(b"w", "lease", R1, "other", scope(zone="z"), 1_000))
+    bench.engine.state.state.time_ms += 10**10
+    found = await bench.describe()
+    assert (found.expires_in_s, found.waiters[0].lease_ends_in_s) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("count", "listed", "more"), [(10, 10, False), (11, 10, True), (12, 0, True)]
+)
+async def test_a_wait_lists_its_first_holders(bench, monkeypatch, count, listed, more) -> None:
+    monkeypatch.setattr(descriptions, "OPEN_BRANCHES_EXAMINED_MAX", 11)
+    bench.opened(*(branch(f"b{n}", "eu") for n in range(count)))
+    await bench.blocked(bench.wait())
+    (waiter,) = (await bench.describe()).waiters
+    assert (len(waiter.held_by), waiter.held_by_more) == (listed, more)
+
+
+async def test_a_stream_that_waits_for_its_request_or_its_revision_ends(bench: NodeBench) -> None:
+    def first(**fields):
+        return anext(
+            bench.node.watch(DescriptionQuery(R1, None, **fields), deadline_s=bench.deadline_s)
+        )
+
+    await advance(5)
+    began_s = bench.clock.monotonic_s()
+    with pytest.raises(errors.RequestNotFound):
+        await first(freshness=LOCAL, await_registration_s=0.5)
+    assert bench.clock.monotonic_s() - began_s == pytest.approx(0.5)
+    stream = await bench.blocked(failure_of(first(freshness=session(9))))
+    bench.engine.cut_off = "no leader"
+    await bench.node.keep_house()
+    await settle()
+    assert isinstance(stream.result(), errors.NoLeader)

@@ -128,3 +128,21 @@ async def test_a_search_continues_at_any_position(numbers: tuple[int, ...]) -> N
     for position in (0, *sequences, *range(0, 100 * BLOCK_LEN, BLOCK_LEN // 2)):
         found = [item.sequence for item in queue.after(position)]
         assert found == [sequence for sequence in sequences if sequence > position]
+
+
+@pytest.mark.parametrize(("services", "regions", "shown"), [(2, 2, 4), (1, 3, 2), (5, 1, 4)])
+@pytest.mark.parametrize("is_idle", [False, True])
+async def test_only_what_exceeds_a_limit_is_left_out(
+    bench, monkeypatch, services, regions, shown, is_idle
+):
+    monkeypatch.setattr(overview, "REGIONS_MAX", 2)
+    monkeypatch.setattr(overview, "PLACES_MAX", 4)
+    for service in "abcde"[:services]:
+        if is_idle:
+            for region in "xyz"[:regions]:
+                bench.engine.state.state.add_name(service, region)
+        else:
+            bench.opened(branch(service, *"xyz"[:regions], service=service))
+    found = bench.node.overview.services()
+    assert [one.lag_s for one in found.places] == [0 if is_idle else 0.001] * shown
+    assert found.has_more == (shown < services * regions)

@@ -1,0 +1,152 @@
+"""Where the bounds on memory and on the work of one step begin to apply."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import msgpack
+import pytest
+from core_builders import Log, branch, scope
+
+from rendezvous_raft.core import batches, model, queries, snapshot
+from rendezvous_raft.core.past import NOTE_BYTES, Past
+
+
+@pytest.fixture
+def log():
+    """Has the requests a to d, each with one branch. The first two are settled."""
+    log = Log()
+    for name in "abcd":
+        log.add(branch(name, "eu", tag="t"), request_id=name)
+    for name in "ab":
+        log.close(name, "eu")
+    return log
+
+
+@pytest.mark.parametrize(
+    ("examined", "size", "expected"), [(4, 9, "ab"), (5, 9, "abc"), (9, 0, "a"), (9, 4, "abcd")]
+)
+def test_a_page_ends_with_its_size_or_its_work(log, monkeypatch, examined, size, expected):
+    monkeypatch.setattr(queries, "LISTED_BRANCHES_MAX", examined)
+    page, after = queries.list_requests(log.machine.state, None, "", after=0, page_size=size)
+    assert "".join(one.request_id for one in page) == expected
+    assert after == (None if expected == "abcd" else page[-1].sequence)
+
+
+@pytest.mark.parametrize(
+    ("before_ms", "room", "branches", "count"),
+    [(-1, 9, 9, 0), (0, 9, 9, 3), (0, 2, 9, 2), (0, 9, 2, 2)],
+)
+def test_an_expiry_ends_with_its_requests_or_its_branches(log, before_ms, room, branches, count):
+    assert (
+        len(
+            queries.inactive_requests(
+                log.machine.state, "abcd", before_ms, {"a": None}, room, branches
+            )
+        )
+        == count
+    )
+
+
+@pytest.mark.parametrize("read_at_once", [1, 100])
+@pytest.mark.parametrize(
+    ("asked", "is_known", "may_block"),
+    [
+        (scope(), True, True),
+        (scope("mail", region="us"), True, True),
+        (scope("mail", "x"), False, True),
+        (scope("x"), False, False),
+        (scope(region="ap"), False, False),
+        (scope(tag="t"), True, True),
+        (scope("mail", tag="t"), False, False),
+        (scope("mail", tag="t", dependencies=True), False, True),
+    ],
+)
+def test_long_and_short_requests_know_the_same_names(
+    log, monkeypatch, read_at_once, asked, is_known, may_block
+):
+    monkeypatch.setattr(queries, "BRANCHES_READ", read_at_once)
+    log.add(branch("m", "us", service="mail"), request_id="c")
+    request = log.request("c")
+    assert (queries.is_known(request, asked), queries.may_block(request, asked)) == (
+        is_known,
+        may_block,
+    )
+    assert (request.used is None) == (read_at_once == 100)
+    request.is_revived = True
+    assert queries.may_block(request, scope("x", dependencies=True))
+
+
+@pytest.mark.parametrize(
+    ("blocked", "waiting", "releases"),
+    [
+        (scope(zone="b"), scope(zone="a"), True),
+        (scope(zone="a"), scope(zone="a"), False),
+        (scope(zone="a"), scope(), False),
+        (scope("a", waiter="b"), scope(waiter="a"), True),
+        (scope("a"), scope(waiter="a"), False),
+        (scope("x", waiter="b"), scope(waiter="a"), False),
+        (scope("x", waiter="b", dependencies=True), scope(waiter="a"), True),
+        (scope("x", waiter="b", dependencies=True), scope(zone="a"), False),
+    ],
+)
+def test_only_some_blocked_waits_concern_another(blocked, waiting, releases):
+    assert queries.may_release(blocked, waiting) == releases
+
+
+@pytest.mark.parametrize(("bytes_max", "count"), [(0, 1), (49, 1), (50, 2), (60, 3)])
+def test_a_batch_pays_once_for_a_shape(bytes_max, count):
+    """The shape takes 30 bytes, and each registration 10."""
+    all_three = [
+        SimpleNamespace(request_id=one, branches=(branch(one, "eu", "us", locator=b"xy"),))
+        for one in "abc"
+    ]
+    merged = batches.merge(b"c", all_three, at_ms=0, caller="", bytes_max=bytes_max)
+    assert merged.request_ids == merged.branch_ids == tuple("abc"[:count])
+
+
+def test_all_that_the_state_holds_counts_for_its_size(log):
+    assert model.State().size_bytes == 0
+    state = log.machine.state
+    log.begin_wait("lease", scope(zone="z"), request_id="c")
+    state.add_group_member(model.GroupMember("m", ("post", "eu", "g"), (), "n1", 9))
+    state.add_name("post", "eu")
+    state.look_ups["x"], state.past = model.LookUp("c", "post", 0), Past("1", horizons={"post-": 1})
+    state.keyed_answers = state.answers
+    log.expire("c", "d")
+    twice = state.answers.size_bytes + state.expired_requests.size_bytes
+    assert state.past.size_bytes > NOTE_BYTES
+    others = state.bytes_of_requests + state.past.size_bytes + 4 * model.LEASE_BYTES
+    assert state.size_bytes == 2 * twice + others
+
+
+def captured(machine, part=0, parts=1):
+    capture = snapshot.PartCapture(machine, part, parts)
+    rows = list(capture.rows())
+    capture.close()
+    return rows
+
+
+@pytest.mark.parametrize("parts", [2, 3])
+def test_each_request_is_compared_in_one_part(log, parts):
+    def of_requests(rows):
+        return sorted(str(row[2:]) for row in rows if isinstance(row[0], int))
+
+    shares = [row for part in range(parts) for row in captured(log.machine, part, parts)]
+    assert of_requests(shares) == of_requests(captured(log.machine)) != []
+
+
+@pytest.mark.parametrize(
+    ("unpacked", "branches", "packed"), [(2, 1, ""), (1, 1, "a"), (0, 1, "ab"), (0, 0, "")]
+)
+def test_members_compare_equal_whatever_they_have_packed(
+    log, monkeypatch, unpacked, branches, packed
+):
+    monkeypatch.setattr(model, "UNPACKED_MAX", unpacked)
+    monkeypatch.setattr(model, "PACKED_BRANCHES_MAX", branches)
+    other = Log()
+    for command in log.commands:
+        other.apply(command)
+    stored = other.machine.state.settled_order
+    assert "".join(one for one in stored if isinstance(stored[one], tuple)) == packed
+    assert msgpack.packb(captured(other.machine)) == msgpack.packb(captured(log.machine))

@@ -1,0 +1,74 @@
+"""What a node concludes about requests and branches that it does not hold."""
+
+from __future__ import annotations
+
+import pytest
+from node_bench import branch, scope, session
+
+from chaos.benches.virtual_time import advance
+from rendezvous_raft.core.commands import EVIDENCE_VERSION, ActivateVersion, LookUpBranches
+from rendezvous_raft.core.past import IdRange, Past
+from rendezvous_raft.node import absence, look_ups
+from rendezvous_raft.protocol.limits import as_digits
+
+BEGUN_MS = 1_800_000_000_000
+OLD, NEW = (as_digits(BEGUN_MS + later) + "0" * 16 for later in (0, 1))
+
+
+@pytest.fixture
+async def state(bench):
+    bench.elsewhere(ActivateVersion(b"1", EVIDENCE_VERSION), bench.registering())
+    state = bench.engine.state.state
+    state.past = Past("1", BEGUN_MS, forgotten=IdRange(BEGUN_MS, BEGUN_MS, has_chosen=True))
+    return state
+
+
+@pytest.mark.parametrize(
+    ("request_id", "revision", "doubt", "has_settled"),
+    [
+        (OLD, 0, None, False),
+        (OLD, 1, None, True),
+        (OLD, 2, "before_cluster", True),
+        (OLD, 3, None, False),
+        (NEW, 2, None, False),
+        ("chosen", 2, None, False),
+    ],
+)
+async def test_the_revision_of_a_caller_says_what_it_has_written(
+    state, request_id, revision, doubt, has_settled
+):
+    caller = absence.Caller.of(session(revision), state)
+    assert absence.doubt_of_caller(state, request_id, caller, ()) == doubt
+    assert absence.has_settled(state, request_id, caller) == has_settled
+
+
+@pytest.mark.parametrize(
+    ("ulid", "age_ms", "predates"),
+    [(OLD, 5_000, True), (OLD, 4_999, False), (NEW, 9_000, False), ("1", 9_000, False)],
+)
+async def test_only_an_old_branch_may_be_in_another_cluster(state, ulid, age_ms, predates):
+    asked = state, "r", f"post-{ulid}", BEGUN_MS + age_ms
+    assert absence.predates_cluster(*asked) == predates
+    state.past = None
+    assert not absence.predates_cluster(*asked)
+
+
+async def test_look_ups_are_bounded_and_repeated_after_two_seconds(bench, state, monkeypatch):
+    async def asked(wanted):
+        before = len(bench.engine.proposed_of(LookUpBranches))
+        for branch_id in wanted:
+            asker.want("r1", branch_id, scope("post"))
+        await advance(0.6)
+        commands = bench.engine.proposed_of(LookUpBranches)[before:]
+        return ["".join(one.branch_id for one in command.branches) for command in commands]
+
+    monkeypatch.setattr(look_ups, "WANTED_MAX", 3)
+    monkeypatch.setattr(look_ups, "BRANCHES_PER_COMMAND", 2)
+    asker = look_ups.LookUps(bench.engine, bench.clock, bench.ids)
+    assert await asked("a") == [], "no monitor could answer"
+    state.add_name("post", "eu")
+    bench.opened(branch("x"))
+    assert await asked("xaabcd") == ["ab", "c"]
+    for later_ms, expected in (1_999, []), (1, ["a"]):
+        state.time_ms += later_ms
+        assert await asked("a") == expected

@@ -1,0 +1,91 @@
+"""A caller closes, and releases early, only what its guard allows. The guard is a stand-in."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from node_bench import branch, close, scope
+
+from chaos.benches.virtual_time import settle
+from rendezvous_raft.core.commands import WRITERS_VERSION, Barrier, RegisterBranches
+from rendezvous_raft.node.calls import BranchClosing, BranchRegistration
+
+REFUSED = "region_not_of_branch"
+
+
+class MonitorOfPosts:
+    def allows(self, close, branch):
+        return close.region == "eu" and branch and branch.service == "post"
+
+    def monitors(self, service, region):
+        return (service, region) == ("post", "eu")
+
+    def monitors_by_id(self, close):
+        return self.monitors(close.branch_id, close.region)
+
+
+async def guarded(bench, *branch_ids, region="eu", await_s=0):
+    closing = BranchClosing(
+        tuple(close(one, region) for one in branch_ids), await_s, guard=MonitorOfPosts()
+    )
+    result, revision = await bench.node.close_branches(closing, deadline_s=bench.deadline_s)
+    return [one.value for one in result.outcomes], revision
+
+
+@pytest.mark.parametrize("lags", [False, True])
+@pytest.mark.parametrize(
+    "outcomes",
+    [
+        {"post": "closed"},
+        {"mail": REFUSED},
+        {"none": "branch_unknown"},
+        {"mail": REFUSED, "none": "branch_unknown", "post": "closed"},
+    ],
+)
+async def test_the_outcomes_do_not_depend_on_the_lag_of_the_node(bench, lags, outcomes):
+    bench.engine.lagging = lags
+    bench.opened(branch("post", "eu"), branch("mail", "eu", service="mail"))
+    call = bench.start(guarded(bench, *outcomes))
+    await settle()
+    bench.engine.lagging = False
+    bench.engine.catch_up()
+    assert (await call)[0] == list(outcomes.values())
+    assert bench.node.branch("mail").open_mask
+    assert len(bench.engine.proposed_of(Barrier)) == (lags or list(outcomes) == ["none"])
+
+
+@pytest.mark.parametrize(("region", "waits"), [("us", False), ("eu", True)])
+async def test_a_refused_close_neither_waits_nor_reaches_the_log(bench, region, waits):
+    call = bench.start(guarded(bench, "post", region=region, await_s=5))
+    await settle()
+    assert (call.done(), bench.engine.proposed_of(Barrier)) == (not waits, [])
+    bench.opened(branch("post", "eu", "us"))
+    assert await call == ((["closed"], 2) if waits else ([REFUSED], 0))
+
+
+@pytest.mark.parametrize("is_registered", [False, True])
+@pytest.mark.parametrize("service", ["post", "mail"])
+async def test_only_an_allowed_close_releases_a_wait_early(bench, is_registered, service):
+    bench.opened(*[branch(service, "eu", service=service)] * is_registered)
+    wait = await bench.blocked(bench.wait(scope(region="eu"), required=(service,)))
+    bench.engine.holding = True
+    call = bench.start(guarded(bench, service, await_s=5))
+    await settle()
+    bench.opened(branch(service, "eu", service=service))
+    await settle()
+    assert wait.done() == (service == "post")
+    bench.engine.commit()
+    await call
+    assert not bench.node._waits._early._guards
+
+
+@pytest.mark.parametrize(("missing", "name"), [(0, "shop"), (1, "")])
+@pytest.mark.parametrize("is_activated", [False, True])
+async def test_callers_are_named_once_all_members_can_read_that(bench, missing, name, is_activated):
+    version, status = WRITERS_VERSION - missing, bench.engine.status()
+    bench.engine.status = lambda: replace(status, command_version=1 if is_activated else version)
+    bench.engine.state.state.version = version if is_activated else 1
+    registration = BranchRegistration("r1", (branch("b"),), caller="shop")
+    await bench.node.register_branches(registration, deadline_s=bench.deadline_s)
+    assert [one.caller for one in bench.engine.proposed_of(RegisterBranches)] == [name]

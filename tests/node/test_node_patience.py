@@ -1,0 +1,124 @@
+"""How long calls wait, in virtual time, and what a wait finds out when it cannot be evaluated."""
+
+from __future__ import annotations
+
+import pytest
+from node_bench import LOCAL, R1, branch, close, failure_of, scope, session
+
+from chaos.benches.virtual_time import advance, settle
+from rendezvous_raft.core.commands import BeginWait
+from rendezvous_raft.node import conditions, parked_waits
+from rendezvous_raft.node.calls import WaitQuery
+
+
+async def timed(bench, call):
+    began_s = bench.clock.monotonic_s()
+    return await call, round(bench.clock.monotonic_s() - began_s, 4)
+
+
+@pytest.mark.parametrize("arrival", ["", "catch_up", "catch_up_by_snapshot"])
+@pytest.mark.parametrize(
+    ("method", "awaited"), [("await_first_branch", R1), ("await_registered", ("b",))]
+)
+async def test_a_call_waits_for_a_branch_until_its_deadline(bench, arrival, method, awaited):
+    bench.opened()
+    bench.engine.lagging, bench.timeout_s = True, 0.5
+    bench.opened(branch("b"))
+    call = await bench.blocked(
+        timed(bench, getattr(bench.node, method)(awaited, deadline_s=bench.deadline_s))
+    )
+    if arrival:
+        getattr(bench.engine, arrival)()
+    assert await call == ((True, 0) if arrival else (False, 0.5))
+    bench.nothing_is_left()
+
+
+@pytest.mark.parametrize(("crowd", "extra_s"), [(-1, 0), (5, 0.005), (20_000, 10)])
+async def test_a_crowd_of_waits_gets_longer_to_catch_up(bench, monkeypatch, crowd, extra_s):
+    monkeypatch.setattr(parked_waits, "CROWD_WAITS_MIN", 1 - crowd)
+    _, took_s = await timed(bench, failure_of(bench.wait(timeout_s=1, freshness=session(9))))
+    assert took_s == 1 + extra_s
+
+
+@pytest.mark.parametrize(
+    ("asked", "await_place", "took_s"),
+    [
+        (scope("post", region="us"), False, 0),
+        (scope("post", region="us"), True, 0.5),
+        (scope("post", region="eu"), True, 0),
+        (scope("post", tag="t"), True, 0.5),
+    ],
+)
+async def test_a_patient_wait_may_ask_for_its_service_in_its_region(
+    bench, asked, await_place, took_s
+):
+    bench.opened(branch("p", "eu"), branch("m", "us", service="mail"))
+    await bench.close_all(close("p", "eu"))
+    query = WaitQuery(
+        R1, asked, 9, freshness=LOCAL, await_registration_s=0.5, await_place=await_place
+    )
+    answer, waited_s = await timed(bench, bench.node.wait(query, deadline_s=bench.deadline_s))
+    assert answer.blocked_for_s == waited_s == took_s
+
+
+@pytest.mark.parametrize(
+    ("request_id", "asked", "required", "is_blocked"),
+    [
+        ("none", scope(), (), False),
+        ("none", scope(), ("x",), True),
+        (R1, scope(), (), True),
+        (R1, scope(region="us"), (), False),
+        (R1, scope(zone="a"), (), False),
+        (R1, scope(zone="z"), (), True),
+    ],
+)
+async def test_a_glance_calls_a_wait_blocked_only_if_that_is_certain(
+    bench, request_id, asked, required, is_blocked
+):
+    bench.opened(branch("b", "eu", zone="m"))
+    bench.elsewhere(BeginWait(b"w", "lease", R1, "other", scope(zone="m"), 1_000))
+    query = WaitQuery(request_id, asked, 9, required_branches=required)
+    condition = conditions.Condition(query, bench.engine, None, awaits_registration=False)
+    assert condition.is_blocked_at_a_glance() == is_blocked
+
+
+@pytest.mark.parametrize(("branches", "waits", "unlisted"), [(8, 35, 0), (9, 33, 0), (9, 35, 2)])
+async def test_a_busy_node_lists_open_branches_only_for_a_few_timeouts(
+    bench, branches, waits, unlisted
+):
+    bench.opened(*(branch(f"b{n}") for n in range(branches)))
+    calls = [bench.start(bench.wait(timeout_s=1)) for _ in range(waits)]
+    await settle()
+    bench.node._waits._pay(bench.clock.monotonic_s() - 1)
+    assert [(await call).open_branches for call in calls].count(()) == unlisted
+
+
+@pytest.mark.parametrize(
+    ("costs_s", "pause_s"), [([0.013], 0), ([0.014], 0.042), ([0.01, 0.01], 0.07)]
+)
+async def test_evaluations_take_a_quarter_of_the_time(bench, costs_s, pause_s):
+    await advance(1)
+    bench.opened(branch("b", "eu"))
+    for cost_s in costs_s:
+        bench.node._waits._pay(bench.clock.monotonic_s() - cost_s)
+    assert (await timed(bench, bench.wait(scope(region="us"))))[1] == pause_s
+
+
+@pytest.mark.parametrize(("continues", "reported"), [(False, 1), (True, 0)])
+async def test_a_timeout_is_not_reported_if_its_caller_continues(bench, continues, reported):
+    bench.opened(branch("b"))
+    await bench.node.wait(
+        WaitQuery(R1, scope(), 1, continues=continues), deadline_s=bench.deadline_s
+    )
+    assert (len(bench.book.waits), bench.node.waits_released) == (reported, 0)
+
+
+def test_releases_are_kept_for_a_minute_and_the_oldest_gives_way(monkeypatch):
+    monkeypatch.setattr(conditions, "RELEASES_KEPT_MAX", 2)
+    early = conditions.EarlyReleases()
+    for name in "abc":
+        early.grow_older(1)
+        early.keep(close(name, "eu"), None, None)
+    for seconds, kept in (0, "bc"), (58, "bc"), (1, "c"), (1, ""):
+        early.grow_older(seconds)
+        assert "".join(one for one in "abc" if early.covers_unregistered(one, "eu")) == kept

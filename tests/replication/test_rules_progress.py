@@ -1,0 +1,206 @@
+"""The books of the rules, one at a time: progress, pre-votes, timeouts and the journal."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from chaos.benches.raft_bench import RaftBench
+from rendezvous_raft.protocol.limits import RaftTimers
+from rendezvous_raft.replication.raft.log.payloads import COMMANDS, Check, encode_note
+from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
+from rendezvous_raft.replication.raft.rules.pre_votes import PreVotes, Rank
+from rendezvous_raft.replication.raft.rules.progress import (
+    CHUNK_BYTES_MIN,
+    Delay,
+    Lag,
+    Mode,
+    Progress,
+)
+from rendezvous_raft.replication.raft.rules.timeouts import Timeouts
+
+FILE = SnapshotFile(20, 1, 100, Path("20"))
+PROBING = Progress(next_index=10, match_index=5, unanswered_since_s=1)
+STREAMS = {"mode": Mode.STREAM, "unanswered_since_s": None}
+SENDING = {"mode": Mode.SNAPSHOT, "snapshot": FILE, "snapshot_offset": 40, "catching_up_s": 1}
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "steps"),
+    [
+        (
+            1,
+            [
+                (1, 0, 5, False),
+                (3, 4, 6, False),
+                (3.5, 4, 6, True),
+                (4, 5, 7, True),
+                (5, 7, 9, False),
+            ],
+        ),
+        (4, [(1, 0, 5, False), (5, 4, 5, False), (6, 4, 5, True), (7, 5, 5, False)]),
+    ],
+)
+def test_an_index_stays_late_until_it_reaches_a_mark_in_time(timeout_s, steps):
+    delay = Delay()
+    for now_s, reached, target, is_late in steps:
+        delay.measure(reached=reached, target=target, now_s=now_s, timeout_s=timeout_s)
+        assert delay.is_late == is_late, now_s
+
+
+def test_nothing_is_assumed_of_a_member_that_has_said_nothing():
+    new, lag = Progress(next_index=2), Lag()
+    assert new.match_index == new.acked_round == new.commit_sent == new.durable_sent == 0
+    assert new.may_commit == new.full_at == new.preference == new.checked == new.digest == 0
+    assert not any([new.pairs, new.can_lead, new.trusts_probe, new.round_target])
+    assert not any([lag.leader_commit_index, lag.is_unheard, lag.receives_late])
+    assert all([lag.catching_up, lag.applying.is_late])
+
+
+@pytest.mark.parametrize(
+    ("before", "event", "index", "changes"),
+    [
+        ({}, "voted", 7, {"next_index": 8, "trusts_probe": True}),
+        ({}, "sent", 12, {}),
+        ({"trusts_probe": True}, "sent", 12, {**STREAMS, "next_index": 12, "trusts_probe": False}),
+        (STREAMS, "restart", 30, {"mode": Mode.PROBE, "next_index": 6}),
+        ({**STREAMS, "match_index": 0}, "restart", 30, {"mode": Mode.PROBE, "next_index": 31}),
+        (STREAMS, "rejected", 8, {"mode": Mode.PROBE, "next_index": 8}),
+        (STREAMS, "rejected", 3, {"mode": Mode.PROBE, "next_index": 6}),
+        ({**STREAMS, "match_index": 0}, "rejected", 0, {"mode": Mode.PROBE, "next_index": 2}),
+    ],
+)
+def test_where_the_leader_continues(before, event, index, changes):
+    getattr(progress := replace(PROBING, **before), event)(index)
+    assert progress == replace(PROBING, **before | changes)
+
+
+@pytest.mark.parametrize(
+    ("index", "changes"),
+    [
+        (5, {}),
+        (9, {"catching_up_s": 2}),
+        (10, {**STREAMS, "next_index": 11, "catching_up_s": 2}),
+        (20, {**STREAMS, "next_index": 21, "snapshot": None, "catching_up_s": 2}),
+        (30, {**STREAMS, "next_index": 31, "snapshot": None, "catching_up_s": -inf}),
+    ],
+)
+def test_an_acknowledgement_during_a_transfer(index, changes):
+    (progress := replace(PROBING, **SENDING)).matched(index, commit_index=30, now_s=2)
+    assert progress == replace(PROBING, match_index=index, **SENDING | changes)
+
+
+def test_entries_from_before_an_install_are_sent_again():
+    (progress := replace(PROBING)).installed(7, commit_index=30, now_s=2)
+    assert progress == replace(PROBING, match_index=7, next_index=8, **STREAMS)
+
+
+@pytest.mark.parametrize(
+    ("offset", "expected"),
+    [(0, (None, 0, 1)), (40, (FILE, 40, 1)), (100, (FILE, 100, 2)), (101, (None, 0, 1))],
+)
+def test_a_follower_says_how_much_of_a_snapshot_it_has(offset, expected):
+    (progress := replace(PROBING, **SENDING)).snapshot_received(offset, now_s=2)
+    assert (progress.snapshot, progress.snapshot_offset, progress.catching_up_s) == expected
+
+
+@pytest.mark.parametrize(
+    ("mode", "indexes"), [(Mode.PROBE, [9]), (Mode.STREAM, [6, 7, 8, 9, 10]), (Mode.SNAPSHOT, [])]
+)
+def test_old_rejections_do_not_count(mode, indexes):
+    assert list(filter(replace(PROBING, mode=mode).answers_last_append, range(11))) == indexes
+
+
+@pytest.mark.parametrize(
+    ("acked_round", "now_s", "waits"), [(0, 9, True), (1, 2.5, True), (1, 3, False)]
+)
+def test_a_probe_is_repeated_after_a_pause_and_a_later_answer(acked_round, now_s, waits):
+    assert replace(PROBING, acked_round=acked_round).awaits_answer(now_s=now_s, pause_s=2) == waits
+
+
+@pytest.mark.parametrize(
+    ("size", "received", "busy_s", "after"),
+    [
+        (1, 1, 9, 2),
+        (4, 4, 1.5, 8),
+        (4, 4, 2, 4),
+        (4, 4, 4, 4),
+        (4, 4, 4.5, 2),
+        (4, 3, 3, 3),
+        (2, 1, 9, 1),
+    ],
+)
+def test_chunks_fit_the_link(size, received, busy_s, after):
+    progress = replace(PROBING, chunk_bytes=size * CHUNK_BYTES_MIN, round_trip_s=1, **SENDING)
+    progress.fit_chunks(40 + received * CHUNK_BYTES_MIN, now_s=2 + busy_s, busy_max_s=4)
+    assert progress.chunk_bytes == after * CHUNK_BYTES_MIN
+
+
+def test_a_candidate_has_two_steps_and_is_then_passed_over():
+    votes, (own, good, best) = PreVotes(), (Rank(1, 1, name) for name in "abc")
+    assert not votes.is_asking
+    for now_s, candidate in enumerate([good, best, best]):
+        assert votes.support(candidate, now_s=now_s, step_s=3) == now_s + 6
+    assert (votes.rivals_of("c", 5), votes.rivals_of("c", 6)) == (["b"], [])
+    votes.ask(now_s=7, step_s=3)
+    assert votes.support(best, now_s=7, step_s=3) is None
+    assert [votes.refuses(one, own=own, now_s=7) for one in (good, best)] == [False, True]
+    votes.granted_by("d", ["b"])
+    votes.granted_by("e", ["c"])
+    assert (votes.supporters(9), votes.due_s(9)) == (["e"], 10)
+    assert (votes.supporters(10), votes.due_s(10)) == (["d", "e"], inf)
+
+
+@pytest.mark.parametrize(
+    ("terms", "sync_s", "factor", "disk_s"), [(0, 0, 1, 0), (2, 2, 2, 8), (9, 99, 4, 48)]
+)
+def test_timeouts_grow_with_failed_terms_and_slow_disks(terms, sync_s, factor, disk_s):
+    member = RaftBench("a")["a"]
+    middle = SimpleNamespace(random=lambda: 0.5, uniform=lambda low, high: (low + high) / 2)
+    timeouts = Timeouts(RaftTimers(3, 10, 12), member.log, middle)
+    member.log.set_term(terms, None)
+    member.store.last_round_s = sync_s
+    assert (timeouts.silence_s(), timeouts.after_disconnect_s()) == (11, 3 / 16)
+    assert timeouts.next_attempt_s() == factor * 11 + disk_s
+    assert timeouts.quorum_check_s() == factor * 12 + disk_s
+    assert (timeouts.step_s(), timeouts.hanging_disk_s()) == (3 + disk_s, 24 + disk_s)
+
+
+@pytest.fixture
+def member():
+    """Has the base 3, and the entries 4 to 7 of two bytes each. The last two are not on disk."""
+    member = RaftBench("a")["a"]
+    for index, term in enumerate([1, 1, 1, 2, 2, 9], 2):
+        member.store.syncs_at_once = index <= 5
+        member.log.append(COMMANDS + b"x", index, term)
+    member.log.drop_before(3)
+    return member
+
+
+def test_the_journal_finds_entries_by_term_and_size(member):
+    log = member.log
+    assert list(map(log.term_at, range(2, 9))) == [None, 1, 1, 2, 2, 9, None]
+    assert list(map(log.first_index_of_term, range(3, 8))) == [3, 3, 5, 5, 7]
+    assert [log.base_for(6, size) for size in (1, 2, 3, 4, 99)] == [6, 5, 5, 4, 3]
+    assert [len(log.entries_from(4, bytes_max=size)) for size in (1, 2, 3, 99)] == [1, 1, 2, 4]
+    assert len(log.entries_from(5, count_max=2)) == 2
+    assert (log.bytes_added, log.check_index) == (12, 0)
+    log.append(encode_note(Check(1, 0, 1)), 8, 9)
+    assert log.check_index == 8
+    log.drop_before(5)
+    assert log.lineage(5)[1:] == log.lineage()[1:-1] == ((1, 2, 0), (2, 5, 0))
+
+
+@pytest.mark.parametrize(("index", "durable"), [(5, 4), (6, 5), (7, 5)])
+def test_what_is_cut_off_never_counts_as_stored(member, index, durable):
+    log = member.log
+    log.truncate_from(index)
+    log.store_commit_index(9)
+    assert log.durable_index() == log.stored_commit_index == durable
+    assert log.lineage()[-1].term == log.last_term()
+    member.store.sync()
+    assert log.durable_index() == log.last_index() == index - 1

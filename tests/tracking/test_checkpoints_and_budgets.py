@@ -1,0 +1,142 @@
+"""What reads share and remember, and when that ends. The clock and the server are stand-ins."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from tracking_bench import LENIENT, MOVING, STRICT, request
+
+from rendezvous_raft.tracking import checkpoints, problems
+from rendezvous_raft.tracking.budgets import Budget
+from rendezvous_raft.tracking.checkpoints import Line
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sources import LOOK_MAX, NoCheckpoint, Witness
+
+
+def take(line, server, since_s, rule=STRICT, *, proceeds=False):
+    return run_now(line.take(server, rule, since_s, proceeds=proceeds, is_async=False))
+
+
+@pytest.mark.parametrize(
+    ("since_s", "later_s", "commits"), [(0.4, 59.5, 1), (0.4, 60, 2), (0.5, 1, 2)]
+)
+def test_a_checkpoint_serves_earlier_moments_for_a_minute(server, world, since_s, later_s, commits):
+    take(line := Line(), server, 0)
+    world.sleep(later_s)
+    take(line, server, since_s)
+    assert len(server.checkpoints) == commits
+
+
+@pytest.mark.parametrize(
+    ("timeout", "proceeds", "expected"), [(5, False, 5), (0.5, False, 1), (5, True, 1.25)]
+)
+def test_a_read_that_may_proceed_has_less_patience(server, timeout, proceeds, expected):
+    take(Line(), server, 0, replace(MOVING, timeout=timeout, primary_after=0.25), proceeds=proceeds)
+    assert server.checkpoints == [expected]
+
+
+@pytest.mark.parametrize(
+    ("since_s", "later_s", "proceeds", "tries"),
+    [(1, 9.5, True, False), (1, 10, True, True), (1, 1, False, True), (0, 20, False, False)],
+)
+def test_a_failure_is_followed_by_a_back_off(server, world, since_s, later_s, proceeds, tries):
+    async def commit(*_):
+        world.sleep(2)
+        raise NoCheckpoint("down", is_silent=True)
+
+    take(line := Line(), SimpleNamespace(commit=commit), 0)
+    world.sleep(later_s)
+    assert (take(line, server, since_s, proceeds=proceeds).failure is None) == tries
+
+
+@pytest.mark.parametrize(
+    ("is_silent", "ids"), [(False, ["1", "1", "2", "2"]), (True, ["1", "", "", ""])]
+)
+async def test_one_checkpoint_is_in_flight_and_later_reads_share_the_next(world, is_silent, ids):
+    async def commit(*_):
+        if not (number := next(numbers)):
+            raise NoCheckpoint("down", is_silent=is_silent)
+        asyncio.get_running_loop().call_soon((answer := asyncio.Event()).set)
+        await answer.wait()
+        world.sleep(1)
+        return str(number)
+
+    line, primary, numbers = Line(), SimpleNamespace(commit=commit), iter(range(9))
+    take(line, primary, 0)
+    world.sleep(1)
+    rule = replace(MOVING, timeout=60, primary_after=30)
+    reads = [line.take(primary, rule, s, proceeds=True, is_async=True) for s in (1, 1, 2, 2)]
+    assert [one.branch_id for one in await asyncio.gather(*reads)] == ids
+
+
+def test_a_read_gives_up_on_the_checkpoint_of_another(server, monkeypatch):
+    async def commit(*_):
+        failures.append(take(line, server, 0, proceeds=True).failure)
+
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 0)
+    line, failures = Line(), []
+    take(line, SimpleNamespace(commit=commit), 0)
+    assert [one.is_silent for one in failures] == [True]
+
+
+def test_a_server_counts_as_stuck_for_half_a_minute(world):
+    (line := Line()).overdue = "shop-1"
+    for pause_s, overdue in (29.5, "shop-1"), (0.5, ""):
+        world.sleep(pause_s)
+        assert line.overdue == overdue
+
+
+def test_the_number_of_lines_is_bounded(server, monkeypatch):
+    monkeypatch.setattr(checkpoints, "LINES_MAX", 2)
+    known = checkpoints.Checkpoints()
+    lines = [known.line(server, rule) for rule in (STRICT, LENIENT, STRICT, MOVING, STRICT)]
+    assert list(map(lines.index, lines)) == [0, 1, 0, 3, 4]
+
+
+def test_the_failures_of_several_servers_become_one():
+    error = NoCheckpoint.of_all(
+        [NoCheckpoint("a"), NoCheckpoint("a"), NoCheckpoint("b", is_silent=True)]
+    )
+    assert (str(error), error.is_silent) == ("a; b", True)
+    assert "no primary" in str(NoCheckpoint.of_all([]))
+
+
+@pytest.mark.parametrize(
+    ("waits", "now_s", "spent_s"),
+    [
+        ([], 0, 0),
+        ([(0, 2), (1, 3), (5, 6)], 61.5, 4),
+        ([(0, 2)], 62, 0),
+        ([(0, 2), (62, 63)], 63, 1),
+    ],
+)
+def test_a_budget_counts_overlaps_once_and_is_renewed(waits, now_s, spent_s):
+    budget = Budget()
+    for wait in waits:
+        budget.charge(*wait)
+    assert budget.spent_s(now_s) == spent_s
+
+
+def test_a_cause_is_news_again_after_an_hour_or_after_many_others(world, monkeypatch):
+    monkeypatch.setattr(problems, "REMEMBERED_MAX", 2)
+    recent = problems.Recent()
+    assert list(map(recent.add, "abaca")) == [True, True, False, True, True]
+    for pause_s, is_known in (3599.5, True), (0.5, False):
+        world.sleep(pause_s)
+        assert ("a" in recent) == is_known
+
+
+@pytest.mark.parametrize(
+    ("found", "foreign", "kept"), [(LOOK_MAX, "", LOOK_MAX), (LOOK_MAX + 1, "", 0), (1, "a", 0)]
+)
+def test_a_connection_keeps_only_a_few_sure_markers_for_the_next_request(found, foreign, kept):
+    witness = Witness(lasts=True)
+    witness.settle(first := request(), "shop", map(str, range(found)), first.changes)
+    witness.foreign.update(foreign)
+    assert witness.is_settled(first, "shop")
+    assert not any(witness.is_settled(one, "shop") for one in (request(), first.fresh_from_now()))
+    witness.serve(request())
+    assert (len(witness.found), witness.foreign) == (kept, set())

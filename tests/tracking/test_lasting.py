@@ -1,0 +1,106 @@
+"""The session outside of requests keeps nothing that grows, and unprotected reads are counted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from tracking_bench import HERE, STRICT, begin_write, context, request
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.context import use_session
+from rendezvous_raft.tracking import blocks, unprotected
+from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
+from rendezvous_raft.tracking.sources import LOOK_MAX, Witness
+
+
+def lasting(*markers):
+    return LastingSession(iter("abcdef").__next__, dict.fromkeys(markers, HERE), bool)
+
+
+def test_each_context_that_leaves_begins_a_request():
+    session = lasting()
+    blank = session.context
+    session.inherit({"shop-1": HERE})
+    assert (blank.request_id, blank.min_revision) == ("b", 0)
+    assert session.context == context("shop-1", request_id="c", unacknowledged=("shop-1",))
+    assert (session.is_private, session.proceeds, session.is_registering) == (True, True, False)
+
+
+def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world):
+    _, still_open = begin_write(session := lasting("shop-1"))
+    for pause_s, expected in (0, 2), (590, 2), (10, 1), (9_000, 1):
+        world.sleep(pause_s)
+        assert len(session.swept().markers) == expected
+    assert (list(session.markers), committed_markers([session])) == ([still_open], {})
+    session.continue_in_child()
+    assert not session.markers
+
+
+def test_the_oldest_marker_gives_way_and_leaves_a_doubt_for_a_while(world):
+    session = lasting(*(f"shop-{n}" for n in range(LOOK_MAX)))
+    assert session.is_complete
+    session.inherit({"shop-new": HERE})
+    assert next(iter(session.markers)) == "shop-1"
+    for pause_s, is_complete in (599.5, False), (0.5, True):
+        world.sleep(pause_s)
+        assert session.is_complete == is_complete
+
+
+def test_it_learns_from_the_response_of_any_request(world):
+    (session := lasting("shop-1")).learn(context("shop-2", replaced=("shop-1",), uncommitted=()))
+    assert (list(session.swept().markers), session.others_open, session.is_complete) == (
+        ["shop-2"],
+        True,
+        True,
+    )
+    world.sleep(600)
+    session.learn(context(unnamed=("+",)))
+    assert (session.swept().others_open, session.is_complete) == (False, False)
+
+
+@pytest.mark.parametrize(
+    ("make", "foreign", "forgets"),
+    [(lasting, "", False), (lasting, "a", True), (request, "a", False)],
+)
+def test_a_connection_forgets_what_it_has_shown_to_a_lasting_session(make, foreign, forgets):
+    witness, session = Witness(), make()
+    witness.settle(session, "shop", map(str, range(2 * LOOK_MAX)), 0)
+    witness.foreign.update(foreign)
+    witness.serve(session)
+    assert bool(witness.found) != forgets
+
+
+@pytest.mark.parametrize(
+    ("session", "rule", "is_replica", "counted"),
+    [
+        (None, STRICT, True, ["no_request"]),
+        (None, STRICT, False, []),
+        (request(), STRICT, True, []),
+        (unprotected.Orphan(context()), STRICT, True, ["no_context"]),
+        (unprotected.Orphan(context()).fresh_from_now(), STRICT, True, []),
+        (unprotected.Orphan(context()), replace(STRICT, fresh=True), True, []),
+    ],
+)
+def test_a_read_of_a_replica_without_a_context_is_counted(
+    world, monkeypatch, session, rule, is_replica, counted
+):
+    monkeypatch.setattr(unprotected, "claim_missing_context", bool)
+    with use_session(session):
+        unprotected.note_read([rule], is_replica=is_replica)
+    assert list(world.counted.elements()) == counted
+
+
+def test_only_the_first_read_at_the_first_places_warns(world, monkeypatch, caplog):
+    monkeypatch.setattr(unprotected, "PLACES_MAX", 2)
+    monkeypatch.setattr(unprotected, "place_in_application", iter("aabc").__next__)
+    for _ in range(4):
+        unprotected.count(Reason.OWN_TRANSACTION, "shop")
+    assert world.counted == {"own_transaction": 4}
+    assert ["does not know which writes" in one for one in caplog.messages] == [True] * 2
+
+
+def test_a_block_tracks_only_its_own_service():
+    with blocks.tracking("shop"):
+        assert (blocks.is_tracked("shop"), blocks.is_tracked("mail")) == (True, False)
+    assert not blocks.is_tracked("shop")

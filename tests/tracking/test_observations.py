@@ -1,0 +1,144 @@
+"""What `--observe` finds, and how it reports that. The server and the node are stand-ins."""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+
+import pytest
+from prometheus_client import REGISTRY
+from tracking_bench import Server, begin_write, page_after, request
+
+from rendezvous_raft.client import background
+from rendezvous_raft.context import use_session
+from rendezvous_raft.errors import Unavailable
+from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking.observations import Finding, note
+
+
+@pytest.fixture(autouse=True)
+def sent(monkeypatch, tmp_path):
+    """Returns what has reached `rendezvous run`. A file stands in for the pipe."""
+
+    def receive():
+        (pipe := tmp_path / "pipe").write_bytes(b"")
+        observations._print_unsent()
+        counts = Counter()
+        for line in [b"cut", b"1", *pipe.read_bytes().splitlines()]:
+            observations.add_line(counts, line)
+        pipe.unlink()
+        return counts
+
+    monkeypatch.setenv(observations.VARIABLE, "1")
+    monkeypatch.setenv(observations.PIPE_VARIABLE, str(tmp_path / "pipe"))
+    for name in "_counts", "_unsent", "_routes":
+        monkeypatch.setattr(observations, name, Counter())
+    return receive
+
+
+@pytest.mark.parametrize(
+    ("make", "lag_s", "errors", "findings", "cause"),
+    [
+        (request, 0, [], ["fresh"], ""),
+        (request, inf, [], ["stale"], "db:2 lacks the write shop-"),
+        (page_after, inf, [], ["stale"], "lacks"),
+        (request, 0, [RuntimeError()], ["unknown"], "db:2 cannot show the write shop-"),
+        (lambda one: request(one, unnamed=("+",)), 0, [], ["unknown"], "does not name the write"),
+        (lambda one: request(one).fresh_from_now(), 0, [], ["unknown"], "an observer writes none"),
+        (lambda _: request("mail-1"), 0, [], [], ""),
+    ],
+)
+def test_an_observer_looks_once_and_never_waits(
+    server, sent, caplog, make, lag_s, errors, findings, cause
+):
+    server.errors, session = list(errors), make(server.write(lag_s))
+    assert server.read(session, decides=False) == server.read(session) == ("read", 0)
+    assert [key[0] for key in sent().elements()] == findings
+    assert [cause in one for one in caplog.messages] == [True] * bool(cause)
+
+
+def test_a_read_beside_the_own_transaction_is_stale(server, sent):
+    write, _ = begin_write(session := request())
+    write.stays_open()
+    server.read(session)
+    assert [key[0] for key in sent()] == ["stale"]
+
+
+@pytest.mark.parametrize(
+    ("closes_in_s", "error", "finding"),
+    [(0, None, "fresh"), (0.1, None, "stale"), (0, Unavailable("down"), "unknown")],
+)
+def test_without_markers_the_monitors_judge(
+    world, node, sent, monkeypatch, closes_in_s, error, finding
+):
+    monkeypatch.setattr(background, "run_in_thread", lambda _, work: work())
+    node.add("shop-1", closes_in_s)
+    node.error = error
+    assert Server(world, node).read(request(), has_markers=False) == ("read", 0)
+    assert [key[0] for key in sent()] == [finding]
+
+
+@pytest.mark.parametrize(
+    ("finding", "text"),
+    [
+        (Finding.STALE, "read is stale at a.py  reads posts"),
+        (Finding.REFUSED, "write would be refused at a.py"),
+    ],
+)
+def test_all_findings_are_counted_and_ever_fewer_logged(sent, caplog, finding, text):
+    observations.name_data("posts")
+    for _ in range(20):
+        note(finding, "shop", "a.py", "why")
+    assert caplog.messages == [f"Rendezvous observes: a {text} ({n} so far): why" for n in (1, 10)]
+    assert (sent().total(), sent().total()) == (20, 0)
+    assert REGISTRY.get_sample_value("rendezvous_observed_total", {"finding": finding}) >= 20
+
+
+@pytest.mark.parametrize(
+    ("task", "paths", "work"),
+    [
+        ("", (), ""),
+        ("x" + "t" * 60, ("/a",), "  task " + "t" * 60),
+        ("", ("/v1/users/17/a@b/x\n", "/b"), "  route /v1/users/*/*/x?"),
+        ("", ("/a" * 40,), "  route " + "/a" * 30),
+    ],
+)
+def test_a_place_names_its_work_without_ids(sent, task, paths, work):
+    with use_session(session := request()):
+        session.task, session.paths = task, paths
+        note(Finding.STALE, "shop", "a.py")
+    assert sent() == {("stale", "shop", f"a.py{work}"): 1}
+
+
+@pytest.mark.parametrize(
+    ("limit", "rest"), [("ROUTES_MAX", "x  other routes"), ("PLACES_MAX", "other places")]
+)
+def test_callers_cannot_make_the_findings_grow(sent, monkeypatch, limit, rest):
+    monkeypatch.setattr(observations, limit, 2)
+    with use_session(session := request()):
+        for path in "abcda":
+            session.paths = (path,)
+            note(Finding.STALE, "shop", "x")
+    assert {key[2]: n for key, n in sent().items()} == {"x  route a": 2, "x  route b": 1, rest: 2}
+
+
+def test_the_summary_begins_with_the_most_frequent_places():
+    counts = {("fresh", "shop", ""): 16, ("stale", "shop", "a"): 1, ("stale", "shop", "b"): 2}
+    counts |= {("unknown", "shop", "c"): 4, ("unprotected", "", "d"): 8}
+    assert observations.summary(counts).splitlines() == [
+        "Rendezvous observed 3 stale reads among 23 after a write.",
+        "It could not judge 12 reads, which may have been stale too.",
+        "Stale reads, whose server lacked a write of their request:",
+        "       2  shop  b",
+        "       1  shop  a",
+        "Reads without evidence either way:",
+        "       4  shop  c",
+        "Reads of replicas outside of a request, or without its context:",
+        "       8  d",
+    ]
+
+
+def test_a_process_without_a_pipe_prints_its_own_summary(capsys):
+    note(Finding.UNCOVERED, "", "driver")
+    observations._print_unsent()
+    assert "run `rendezvous doctor`" in capsys.readouterr().err

@@ -1,0 +1,373 @@
+"""What becomes of a read without a cluster, and how long that takes. The server is a stand-in."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from math import inf
+
+import pytest
+from prometheus_client import REGISTRY
+from tracking_bench import (
+    HERE,
+    LENIENT,
+    MOVING,
+    STRICT,
+    answering,
+    begin_write,
+    context,
+    new_id,
+    page_after,
+    request,
+)
+
+from rendezvous_raft.context import LOST, Session, use_session
+from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
+from rendezvous_raft.tracking import problems, reads
+from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sources import (
+    LOOK_MAX,
+    Absence,
+    MissingTable,
+    NoCheckpoint,
+    Snapshot,
+    Witness,
+)
+
+AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)
+YES, NO = answering(True), answering(False)
+BLIND = replace(STRICT, trust_connection=False)
+
+
+@pytest.mark.parametrize(
+    ("rule", "lag_s", "source", "outcome"),
+    [
+        (STRICT, 0, {}, AT_ONCE),
+        (STRICT, 0.5, {"move": YES}, ("read", 0.5)),
+        (STRICT, inf, {}, TOO_LATE),
+        (LENIENT, inf, {}, ("timeout", 1)),
+        (STRICT, inf, {"decides": False}, ("read", 1)),
+        (MOVING, 0, {"move": YES}, AT_ONCE),
+        (MOVING, 0.5, {"move": YES}, ("moved", 0)),
+        (MOVING, 0.5, {"move": NO}, ("read", 0.5)),
+        (replace(MOVING, primary_after=0.3), 0.5, {"move": YES}, ("moved", 0.3)),
+        (BLIND, 0, {}, ("VisibilityUnknown", 0)),
+        (replace(MOVING, trust_connection=False), 0, {"move": YES}, ("cannot_know", 0)),
+        (STRICT, inf, {"origin": lambda: "cluster/other"}, AT_ONCE),
+        (STRICT, inf, {"origin": lambda: "other/shop"}, TOO_LATE),
+        (STRICT, inf, {"origin": None}, TOO_LATE),
+        (STRICT, 0, {"hold": YES}, AT_ONCE),
+        (STRICT, 0, {"hold": NO}, TOO_LATE),
+        (LENIENT, 0, {"hold": answering(OSError())}, ("cannot_know", 0)),
+        (replace(STRICT, service="other"), inf, {"hold": NO}, AT_ONCE),
+    ],
+)
+def test_a_read_after_one_write(server, rule, lag_s, source, outcome):
+    assert server.read(request(server.write(lag_s)), rule, **source) == outcome
+
+
+@pytest.mark.parametrize(
+    ("absence", "first", "is_found", "is_foreign"),
+    [
+        (Absence.DELETED, AT_ONCE, True, False),
+        (Absence.DELETED_OR_FOREIGN, AT_ONCE, True, True),
+        (Absence.FOREIGN, AT_ONCE, False, True),
+        (Absence.PROBABLY_FOREIGN, ("cannot_know", 0), False, True),
+        (Absence.UNCLEAR, TOO_LATE, False, False),
+        (Absence.LATE, TOO_LATE, False, False),
+    ],
+)
+def test_the_server_explains_a_missing_marker(server, absence, first, is_found, is_foreign):
+    session, calls = request(marker := new_id()), []
+    explain = answering({marker: absence}, calls)
+    assert server.read(session, explain=explain, origin=pytest.fail) == first
+    assert calls[0] == (STRICT, {marker: HERE})
+    assert (marker in server.witness.found, marker in server.witness.foreign) == (
+        is_found,
+        is_foreign,
+    )
+    assert (server.read(session) == AT_ONCE) == (is_found or is_foreign)
+
+
+def test_one_doubtful_marker_does_not_hide_the_explanation_of_the_next(server):
+    absent = {new_id(): Absence.PROBABLY_FOREIGN, new_id(): Absence.DELETED}
+    session, explain = request(*absent), answering(absent)
+    assert server.read(session, explain=explain, decides=False) == AT_ONCE
+    assert server.read(session, explain=explain) == ("cannot_know", 0)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "is_trusted"), [(MARKER_TTL_S_MIN - 2, True), (MARKER_TTL_S_MIN, False)]
+)
+def test_only_a_marker_that_cannot_have_expired_is_known_to_be_late(server, age_s, is_trusted):
+    marker, calls = server.write(0.05, age_s), []
+    server.read(request(marker), explain=answering({marker: Absence.LATE}, calls))
+    assert (len(calls) == 1) == is_trusted
+
+
+@pytest.mark.parametrize(
+    ("rule", "errors", "outcome", "warnings"),
+    [
+        (LENIENT, [ConnectionError()], "read", 1),
+        (LENIENT, [ConnectionError()] * 2, "cannot_know", 1),
+        (LENIENT, [OSError()], "cannot_know", 1),
+        (STRICT, [OSError()] * 3, "read", 1),
+        (STRICT, [RuntimeError()], "VisibilityUnknown", 0),
+        (STRICT, [MissingTable()], "read", 0),
+        (LENIENT, [MissingTable()], "cannot_know", 0),
+    ],
+)
+def test_a_look_fails(server, caplog, rule, errors, outcome, warnings):
+    server.errors = list(errors)
+    assert server.read(request(server.write()), rule) == (outcome, 0)
+    assert caplog.text.count("Cannot look for markers on db:2") == warnings
+
+
+def test_a_lasting_cause_is_logged_once_and_an_error_names_its_remedy(server, caplog):
+    server.errors, remedy = [MissingTable("no table")] * 1000, problems.REMEDIES[Gap.NO_TABLE]
+    for rule in (LENIENT, LENIENT, STRICT):
+        server.read(request(marker := new_id()), rule)
+    (warning,) = caplog.messages
+    assert f"no table. {remedy}. Further" in warning
+    assert f"cannot show the write {marker}: no table" in str(server.error)
+    assert server.error.__notes__ == [remedy]
+
+
+def test_a_request_has_one_time_limit_and_one_warning(server, caplog):
+    for session in (request(new_id()), request(new_id())):
+        assert [server.read(session, LENIENT) for _ in "12"] == [("timeout", 1), ("timeout", 0)]
+    assert [one.endswith("its 1 s for the writes of shop") for one in caplog.messages] == [True] * 2
+
+
+@pytest.mark.parametrize(
+    ("rule", "lag_s", "left_s"),
+    [
+        (STRICT, 0.08, 1),
+        (STRICT, 0.3, 0.7),
+        (LENIENT, 0.08, 0.9),
+        (replace(STRICT, when_late="primary", primary_after=0.5), 0.08, 0.9),
+    ],
+)
+def test_ordinary_lag_brings_no_request_closer_to_an_error(server, rule, lag_s, left_s):
+    server.read(session := request(server.write(lag_s)), rule)
+    session.learn(context(new_id()))
+    assert server.read(session, rule)[1] == left_s
+
+
+def test_the_time_of_a_silent_primary_counts_for_both_budgets(server, world):
+    for session, left_s in (request(new_id()), 0.7), (page_after(new_id()), 0.2):
+        world.sleep(0.3)
+        with use_session(session):
+            server.reader.charge(world.now_s - 0.3)
+        assert server.read(session)[1] == left_s
+
+
+def test_the_waits_of_a_request_add_up_before_it_moves(server):
+    rule, calls = replace(MOVING, primary_after=0.3), []
+    server.read(session := request(server.write(0.2)), rule)
+    session.learn(context(new_id()))
+    assert server.read(session, rule, move=answering(True, calls)) == ("moved", 0.1)
+    assert calls == [(rule, pytest.approx(0.7, abs=0.01))]
+
+
+def test_a_request_that_has_moved_leaves_its_replica_alone_for_a_moment(server, world):
+    def moves():
+        metric = REGISTRY.get_sample_value("rendezvous_moved_reads_total", {"service": "shop"})
+        return Counter(own=reads.moved_reads().get("shop", 0), metric=metric or 0)
+
+    session, before = request(server.write(0.1)), moves()
+    for pause_s, outcome, looks in (0, "moved", 1), (0.4, "moved", 1), (0.2, "read", 2):
+        world.sleep(pause_s)
+        assert (server.read(session, MOVING, move=YES)[0], len(server.looks)) == (outcome, looks)
+    assert moves() - before == {"own": 2, "metric": 2}
+
+
+@pytest.mark.parametrize(
+    ("age_s", "fields", "answer", "waited_s", "questions"),
+    [
+        (5, {}, True, 0, 1),
+        (0.4, {}, True, 0.6, 1),
+        (5, {}, False, 1, 1),
+        (5, {}, OSError(), 1, 1),
+        (-1, {}, True, 1, 0),
+        (5, {"uncommitted": ()}, True, 1, 0),
+    ],
+)
+def test_nobody_waits_long_for_a_lost_write(server, age_s, fields, answer, waited_s, questions):
+    session, calls = request(new_id(age_s), **fields), []
+    assert server.read(session, MOVING, has_lost=answering(answer, calls)) == ("timeout", waited_s)
+    assert len(calls) == questions
+
+
+def test_nobody_waits_for_a_write_that_cannot_arrive(server):
+    marker = new_id(5)
+    called = Session.called(context(marker, uncommitted=(marker,)))
+    assert server.read(called, LENIENT) == ("timeout", 0)
+    for field, value in ("detached", frozenset([marker])), ("is_primary", True):
+        setattr(witness := Witness(), field, value)
+        assert server.read(request(marker), MOVING, witness=witness, has_lost=NO) == ("timeout", 0)
+    write, left_open = begin_write(Session.private("test"))
+    assert server.read(page_after(left_open)) == ("cookie", 0)
+    write.committed()
+    assert server.read(page_after(left_open)) == ("cookie", 0.5)
+
+
+@pytest.mark.parametrize(("age_s", "waits_s"), [(1, [0.5, 0]), (-5, [0.5, 0.5]), (60, [0, 0])])
+def test_only_one_page_waits_in_vain_for_its_cookie(server, age_s, waits_s):
+    marker = new_id(age_s)
+    assert [server.read(page_after(marker), MOVING) for _ in "12"] == [
+        ("cookie", s) for s in waits_s
+    ]
+    assert server.read(request(marker), MOVING) == ("timeout", 1)
+
+
+@pytest.mark.parametrize(("rule", "left_s"), [(STRICT, 1), (LENIENT, 0.5)])
+def test_a_cookie_uses_no_time_of_a_read_that_can_fail(server, rule, left_s):
+    session = page_after(new_id())
+    assert server.read(session, rule) == ("cookie", 0.5)
+    begin_write(session)[0].committed()
+    assert server.read(session, rule)[1] == left_s
+
+
+def test_an_earlier_request_without_a_patience_counts_like_the_own_one(server):
+    assert server.read(page_after(new_id(), patience_s=None)) == TOO_LATE
+
+
+def test_each_marker_is_looked_for_once_in_queries_of_bounded_size(server):
+    session = request(*(server.write() for _ in range(LOOK_MAX + 1)))
+    assert server.read(session) == server.read(session) == AT_ONCE
+    assert list(map(len, server.looks)) == [LOOK_MAX, 1]
+    assert server.witness.is_settled(session, "shop")
+    assert server.read(session, BLIND)[0] == "VisibilityUnknown"
+
+
+def test_behind_a_pooler_each_read_holds_its_server(server):
+    server.witness.is_pooled, session, calls = True, request(marker := server.write()), []
+    for _ in "12":
+        server.read(session, hold=answering(True, calls))
+    assert calls == [(STRICT, [marker])] * 2
+
+
+@pytest.mark.parametrize(
+    ("end", "identity", "is_direct", "outcome"),
+    [
+        ("committed", "primary", True, AT_ONCE),
+        ("committed", "primary", False, TOO_LATE),
+        ("committed", "replica", True, TOO_LATE),
+        ("in_doubt", "primary", True, TOO_LATE),
+        ("in_doubt", "", True, TOO_LATE),
+        ("rolled_back", "replica", True, AT_ONCE),
+        ("stays_open", "replica", True, ("own_transaction", 0)),
+    ],
+)
+def test_a_read_after_a_write_of_this_process(server, end, identity, is_direct, outcome):
+    write, _ = begin_write(session := Session.private("r"))
+    getattr(write, end)()
+    assert server.read(session, witness=Witness(identity, is_direct=is_direct)) == outcome
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "source", "outcome"),
+    [
+        (0, {}, "own_transaction"),
+        (0, {"is_replica": bool}, "read"),
+        (0, {"decides": False}, "read"),
+        (0, {"origin": lambda: "cluster/other"}, "read"),
+        (inf, {}, "timeout"),
+        (inf, {"move": YES}, "moved own_transaction"),
+    ],
+)
+def test_each_read_beside_the_own_transaction_is_counted_once(server, lag_s, source, outcome):
+    write, _ = begin_write(session := request(server.write(lag_s)))
+    write.stays_open()
+    assert [server.read(session, MOVING, **source)[0] for _ in "12"] == [outcome] * 2
+
+
+def test_a_transaction_waits_before_its_snapshot_and_fails_after_it(server, world):
+    session, snapshot = request(marker := server.write(0.2)), Snapshot()
+    assert server.read(session, MOVING, snapshot=snapshot, move=YES, decides=False) == ("read", 0.2)
+    assert not snapshot.is_taken
+    assert server.read(session, snapshot=snapshot) == AT_ONCE
+    taken_s = world.now_s
+    session.learn(context(later := server.write(0.2)))
+    assert server.read(session) == ("read", 0.2)
+    server.arrivals_s.clear()
+    assert server.read(session, snapshot=snapshot) == ("StaleSnapshot", 0)
+    assert later in str(server.error)
+    assert (snapshot.covered, snapshot.taken_s) == ({marker}, taken_s)
+
+
+@pytest.mark.parametrize(
+    ("fields", "repaired", "unrepaired"),
+    [
+        ({"unnamed": ("+",)}, "read", "cannot_know"),
+        ({"unnamed": ("*",), "unacknowledged": (LOST,)}, "read", "context_lost"),
+        ({"unnamed": ("+",), "uncommitted": ()}, "cannot_know", "cannot_know"),
+        ({"unnamed": ("shop-",), "revision": 2}, "cannot_know", "cannot_know"),
+        ({"unnamed": ("mail-",), "revision": 2}, "read", "read"),
+        ({"unnamed": ("?",)}, "read", "read"),
+        ({"unacknowledged": ("shop-1",)}, "timeout", "timeout"),
+    ],
+)
+def test_a_context_does_not_name_all_writes(server, caplog, fields, repaired, unrepaired):
+    assert server.read(request(**fields), LENIENT)[0] == repaired
+    assert server.read(request(**fields), LENIENT, upstream=None)[0] == unrepaired
+    assert ("repairs a full context" in caplog.text) == ("+" in fields.get("unnamed", ()))
+    last_resort = "read" if unrepaired == "read" else "moved"
+    assert server.read(request(**fields), MOVING, upstream=None, move=YES)[0] == last_resort
+    server.is_primary, server.commit = YES, None
+    assert server.read(request(**fields), LENIENT)[0] == repaired
+
+
+@pytest.mark.parametrize(
+    ("rule", "error", "outcome"),
+    [
+        (STRICT, NoCheckpoint("no"), "VisibilityUnknown"),
+        (MOVING, NoCheckpoint("no"), "moved"),
+        (MOVING, OSError(), "moved"),
+        (MOVING, NoCheckpoint("no", is_silent=True), "no_checkpoint"),
+    ],
+)
+def test_a_fresh_read_gets_no_checkpoint(server, rule, error, outcome):
+    server.commit = answering(error)
+    assert server.read(request().fresh_from_now(), rule, move=YES) == (outcome, 0)
+
+
+def test_a_fresh_request_that_moves_early_returns_to_its_replica(server, world):
+    server.lag_s, session = inf, request()
+    for pause_s, checkpoints in (0, 1), (0.3, 1), (0.3, 2):
+        world.sleep(pause_s)
+        assert server.read(session.fresh_from_now(), MOVING, move=YES)[0] == "moved"
+        assert len(server.checkpoints) == checkpoints
+
+
+def test_a_driver_may_send_the_look_with_its_read_only_if_the_markers_are_all(server, node):
+    own, sufficient = server.write(), server.reader.sufficient_markers
+    assert sufficient(request(own, new_id(service="mail")), STRICT) == [own]
+    assert sufficient(page_after(own), STRICT) == [own]
+    (cut := page_after(own)).follow_unknown()
+    server.read(has_waited := request(own))
+    for session in cut, has_waited, request(own, unnamed=("+",)), request(own).fresh_from_now():
+        assert sufficient(session, STRICT) is None
+    assert sufficient(request(own), BLIND) is None
+    with_cluster = reads.Reader(node, None).sufficient_markers
+    assert (with_cluster(request(own), STRICT), with_cluster(page_after(own), STRICT)) == (
+        None,
+        [own],
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "is_pooled", "is_shown"),
+    [({"lasts": True}, False, True), ({}, False, False), ({"lasts": True}, True, False)],
+)
+def test_a_lasting_connection_remembers_markers_for_the_next_page(
+    server, options, is_pooled, is_shown
+):
+    server.witness = witness = Witness("replica", **options)
+    witness.is_pooled, marker = is_pooled, server.write()
+    run_now(server.reader.look_ahead(request(), STRICT, server.source(), {marker: HERE}))
+    assert server.reader.has_shown_all(witness, page := page_after(marker), STRICT) == is_shown
+    assert witness.is_settled(page, "shop") == is_shown
+    assert not server.reader.has_shown_all(witness, page_after(marker, new_id()), STRICT)

@@ -1,0 +1,256 @@
+"""A write from its first statement to its end. Servers and registrations are stand-ins."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from prometheus_client import REGISTRY
+from tracking_bench import HERE, STRICT, answering, begin_write, new_id, page_after, request
+
+from rendezvous_raft.client import evidence, holdings
+from rendezvous_raft.context import Session
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.protocol.markers import BESIDE
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import problems, retries, writes
+from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
+from rendezvous_raft.tracking.decision import Gap
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sources import MissingTable, Witness
+from rendezvous_raft.tracking.writes import ServerClock, Write, ledger
+
+CLIENT = object()
+
+
+@pytest.fixture
+def retried(monkeypatch):
+    calls = []
+    monkeypatch.setattr(writes, "retries", SimpleNamespace(add=lambda *call: calls.append(call)))
+    return calls
+
+
+@pytest.fixture
+def steps(monkeypatch):
+    """What the registrar is asked to do."""
+
+    def register(client, session, spec, *, is_urgent):
+        assert spec.locator == BESIDE + HERE.encode()
+        steps.append("hurry" if is_urgent else "register")
+        return SimpleNamespace(
+            withdraw=lambda with_notice: steps.append(with_notice and "withdraw")
+        )
+
+    async def confirm_async(_):
+        steps.append("await")
+
+    steps = []
+    registrar = SimpleNamespace(
+        Registration=register, confirm=lambda _: steps.append("block"), confirm_async=confirm_async
+    )
+    monkeypatch.setattr(writes, "_registrar", lambda: registrar)
+    return steps
+
+
+@pytest.mark.parametrize(
+    ("end", "named", "is_committed", "is_marked"),
+    [
+        (Write.committed, "new", True, True),
+        (Write.rolled_back, "old", False, False),
+        (Write.in_doubt, "old new", False, False),
+        (lambda one: one.marker_failed(None, bool), "old new", True, False),
+        (lambda one: one.marker_failed(None, bool, checks_server=True), "new", True, False),
+        (lambda one: one.marker_is_due(is_committed=True), "old new", True, False),
+        (lambda one: one.marker_is_due(is_committed=False), "old new", False, False),
+    ],
+)
+def test_the_end_of_a_write_decides_what_the_context_names(
+    retried, end, named, is_committed, is_marked
+):
+    first, old = begin_write(session := Session.private("r"))
+    first.committed()
+    write, new = begin_write(session)
+    write.add([STRICT])
+    assert (write.replaces, session.context.lineage.uncommitted) == ([(STRICT, old)], (new,))
+    assert (ledger.is_needed(new, session), ledger.is_needed(new, request())) == (False, True)
+    assert ledger.server_of(new) == "primary"
+    end(write)
+    assert " ".join({old: "old", new: "new"}[one] for one in session.markers) == named
+    assert session.context.lineage.uncommitted is None
+    assert session.context.lineage.replaced == (() if "old" in named else (old,))
+    assert ledger.is_needed(new, session) == ("new" in named)
+    assert (ledger.is_committed(new, "primary"), write.is_marked) == (is_committed, is_marked)
+    assert ledger.lacks_marker(new, "primary") == (is_committed and not is_marked)
+    assert not ledger.is_committed(new, "")
+    assert not ledger.lacks_marker(new, "")
+
+
+def test_only_the_first_end_counts(retried):
+    write, marker = begin_write(session := request())
+    write.add([STRICT, replace(STRICT, service="mail")])
+    write.committed()
+    write.rolled_back()
+    write.marker_is_due(is_committed=False)
+    write.marker_failed(None, bool)
+    assert (len(session.markers), ledger.server_of(marker), retried) == (2, "primary", [])
+
+
+@pytest.mark.parametrize(("identity", "markers"), [("db:1", 1), ("successor", 2)])
+def test_a_write_replaces_nothing_after_a_failover(identity, markers):
+    begin_write(session := request(), witness=None)[0].committed()
+    write, marker = begin_write(session, witness=None)
+    write.move_to("db:2", Witness(identity))
+    write.committed()
+    assert (len(session.markers), ledger.server_of(marker)) == (markers, identity)
+
+
+@pytest.mark.parametrize(
+    ("make", "count", "replaced"),
+    [
+        (request, 2, 0),
+        (request, 3, 3),
+        (page_after, 3, 3),
+        (lambda *markers: page_after(*markers, patience_s=None), 3, 0),
+        (lambda *markers: request(*markers, origin="other/shop"), 3, 0),
+    ],
+)
+def test_a_write_looks_for_the_markers_of_others_to_replace_them(server, make, count, replaced):
+    session = make(new_id(service="mail"), *(server.write() for _ in range(count)))
+    for _ in "12":
+        run_now(writes.look_back(session, STRICT, HERE, server.witness, server.look))
+    assert len(server.looks) == bool(replaced)
+    assert len(begin_write(session, witness=server.witness)[0].replaces) == replaced
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_rollback_needs_a_marker_only_if_its_context_has_left(retried, steps, has_left):
+    write, marker = begin_write(session := Session.private("r"), client=CLIENT)
+    assert not write.is_awaited
+    if has_left:
+        assert session.context
+    write.rolled_back()
+    for _ in "12":
+        write.marker_failed(None, bool)
+    assert retried == [(("db:1", None), marker, None, bool)] * has_left
+    assert steps == ["register", "withdraw"] * has_left
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected", "branches"),
+    [
+        ({}, [], 1),
+        ({"tag": "t"}, ["register"] * 2, 2),
+        ({"trust_connection": False}, ["register"] * 2, 1),
+    ],
+)
+def test_a_branch_is_registered_once_somebody_may_ask(steps, fields, expected, branches):
+    session = Session.private("r")
+    for _ in "12":
+        write, _ = begin_write(session, rule=replace(STRICT, **fields), client=CLIENT)
+        write.committed()
+        write.confirm()
+    assert steps == expected
+    assert len(session.unacknowledged) == branches
+
+
+@pytest.mark.parametrize(
+    ("client", "end", "last"),
+    [
+        (CLIENT, Write.committed, "block"),
+        (CLIENT, Write.rolled_back, "withdraw"),
+        (SimpleNamespace(register_branch=answering(None)), Write.committed, "await"),
+    ],
+)
+def test_a_confirmed_write_waits_for_its_registration(steps, client, end, last):
+    with confirm_writes():
+        write, _ = begin_write(Session.private("r"), client=client)
+    end(write)
+    run_now(write.confirm_async())
+    assert steps == ["hurry", last]
+
+
+@pytest.mark.parametrize("error", [None, OSError(), MissingTable()])
+async def test_a_failed_marker_is_counted_and_retried_in_its_loop(world, retried, error):
+    def counts():
+        metric = REGISTRY.get_sample_value("rendezvous_failed_markers_total", {"service": "shop"})
+        return [writes.failed_markers().get("shop", 0), metric or 0]
+
+    before, (write, marker) = counts(), begin_write(request(), is_async=True)
+    write.add([replace(STRICT, service="mail")])
+    write.marker_failed(error, bool)
+    assert counts() == [one + bool(error) for one in before]
+    assert retried == [(("db:1", asyncio.get_running_loop()), marker, error, bool)]
+    assert ((Gap.NO_TABLE, "shop") in problems.reported) == isinstance(error, MissingTable)
+
+
+def test_an_open_transaction_concerns_its_own_request_and_service():
+    write, marker = begin_write(session := request())
+    assert not ledger.pending(session, "shop")
+    write.stays_open()
+    write.thread += 1
+    assert ledger.pending(session, "shop") == [(marker, write)]
+    assert ledger.pending(session, "mail") == ledger.pending(request(marker), "shop") == []
+    assert not ledger.is_left_open(marker, is_async=False)
+    write.thread -= 1
+    assert not ledger.is_left_open(marker, is_async=True)
+    session.end()
+    assert ledger.is_left_open(marker, is_async=True)
+
+
+def test_the_ledger_forgets_old_writes(monkeypatch):
+    monkeypatch.setattr(writes, "ENDED_MAX", 2)
+    own = writes.Ledger()
+    for marker in "abcde":
+        own.end(marker, "primary", is_marked=True)
+    assert [one for one in "abcde" if own.server_of(one)] == list("cde")
+
+
+@pytest.mark.parametrize(
+    ("ahead_ms", "used_ms"), [(None, 0), (60_000, 0), (60_001, 60_001), (-60_001, -60_001)]
+)
+def test_ids_follow_the_clock_of_the_server_and_its_horizon(world, ahead_ms, used_ms):
+    world.sleep(10_000)
+    server = ServerClock(ahead_ms and clock.time_ms() + ahead_ms)
+    world.sleep(10_000)
+    assert server.is_known == bool(ahead_ms)
+    assert horizon.time_ms(server.ulid()) == clock.time_ms() + used_ms
+    later_ms = clock.time_ms() + 100_000
+    for text in horizon.as_digits(later_ms), horizon.as_digits(1), "7" * 11, "7" * 9 + "!":
+        server.stay_after(text)
+    assert server.now_ms() == later_ms + 1
+
+
+@pytest.mark.parametrize(
+    ("failures", "pauses_s", "lost"),
+    [
+        (0, [0.05], 0),
+        (3, [0.05, 0.1, 0.1, 0.2], 0),
+        (99, [0.05, 0.1, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5], 1),
+    ],
+)
+async def test_a_retry_backs_off_and_lets_other_markers_pass(
+    world, monkeypatch, caplog, failures, pauses_s, lost
+):
+    def pause(seconds):
+        pauses.append(seconds)
+        world.sleep(seconds)
+
+    def retry():
+        if len(pauses) <= failures:
+            raise OSError
+
+    monkeypatch.setattr(clock, "sleep_async", pause)
+    monkeypatch.setattr(retries, "RETRY_S", 10)
+    monkeypatch.setattr(retries, "reported", problems.Recent())
+    monkeypatch.setattr(retries, "room", room := holdings.Room())
+    queue, place, pauses, written = retries.Retries(), ("db", asyncio.get_running_loop()), [], []
+    before = evidence.dropped_branches().get("marker", 0)
+    queue.add(place, "a", OSError(), retry)
+    queue.add(place, "b", OSError(), lambda: written.append(is_suppressed()))
+    await asyncio.gather(*queue._tasks)
+    assert (pauses, written, room.taken_bytes) == (pauses_s, [True], 0)
+    assert evidence.dropped_branches().get("marker", 0) - before == lost
+    expected = [retries.MARKER_FAILED % ("a", "db", "OSError")]
+    assert caplog.messages == expected + [retries.MARKER_LOST % ("a", "")] * lost

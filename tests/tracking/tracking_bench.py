@@ -1,0 +1,197 @@
+"""Stand-ins for all that `tracking/` talks to: the clock, a datastore's server and a node."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from types import SimpleNamespace
+
+from rendezvous_raft import RendezvousContext
+from rendezvous_raft.client.evidence import reads_without_evidence
+from rendezvous_raft.context import Session, use_session
+from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.errors import DeadlineExceeded, RendezvousError
+from rendezvous_raft.instrument import Rule
+from rendezvous_raft.protocol import horizon
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import problems, reads, unprotected, writes
+from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.sources import Source, Witness
+from rendezvous_raft.types import Status, Verdict
+
+HERE = "cluster/shop"
+"""The origin of the data of a `Server`."""
+STRICT = Rule(service="shop", timeout=1, regions=["eu"])
+LENIENT = Rule(service="shop", timeout=1, on_timeout="proceed")
+MOVING = Rule(service="shop", timeout=1, on_timeout="proceed", when_late="primary")
+_numbers = itertools.count()
+
+
+class World:
+    """A process that has reported nothing yet, and whose time passes only in its pauses."""
+
+    def __init__(self, monkeypatch):
+        self.now_s = 0.5
+        self._before = Counter(reads_without_evidence())
+        monkeypatch.setattr(clock, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(clock, "monotonic_ns", lambda: round(self.now_s * 1e9))
+        monkeypatch.setattr(clock, "time_ns", lambda: 18 * 10**17 + clock.monotonic_ns())
+        monkeypatch.setattr(reads, "time", self)
+        monkeypatch.setattr(problems, "reported", problems.Recent())
+        monkeypatch.setattr(unprotected, "_reported", set())
+
+    def sleep(self, seconds):
+        assert seconds >= 0
+        self.now_s += max(seconds, 1e-9)
+
+    @property
+    def counted(self):
+        return Counter(reads_without_evidence()) - self._before
+
+
+def new_id(age_s=0, service="shop"):
+    return f"{service}-{horizon.as_digits(clock.time_ms() - int(age_s * 1000))}{next(_numbers):016}"
+
+
+def context(*markers, origin=HERE, request_id="r", revision=1, unacknowledged=(), **lineage):
+    named = Lineage(tuple((one, origin) for one in markers), **lineage)
+    return RendezvousContext(request_id, None, revision, unacknowledged, "", named)
+
+
+def request(*markers, **fields):
+    """Returns a request whose writes another process has made."""
+    return Session(context(*markers, **fields))
+
+
+def page_after(*markers, patience_s=0.5):
+    """Returns a new request with a cookie."""
+    session = Session.private("page")
+    session.follow([Session.finished(context(*markers))], patience_s=patience_s)
+    return session
+
+
+def begin_write(session, identity="primary", rule=STRICT, client=None, **options):
+    """Returns an open write and its marker."""
+    options = {"witness": Witness(identity), **options}
+    write = writes.Write(client, session, "db:1", HERE, **options)
+    write.add([rule])
+    return write, write.markers[0][1]
+
+
+def answering(answer, calls=None):
+    """Returns a coroutine function that notes its arguments, and returns or raises the answer."""
+
+    async def call(*arguments):
+        if calls is not None:
+            calls.append(arguments)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    return call
+
+
+class Server:
+    """One connection to a replica, and its `Upstream`."""
+
+    key = "replica"
+
+    def __init__(self, world, node=None):
+        self.world, self.reader, self.witness = world, reads.Reader(node, None), Witness("replica")
+        self.arrivals_s, self.looks, self.errors, self.checkpoints = {}, [], [], []
+        self.lag_s, self.is_primary, self.error = 0, answering(False), None
+
+    def write(self, lag_s=0, age_s=0):
+        """Returns a marker that arrives after this time."""
+        self.arrivals_s[marker := new_id(age_s)] = self.world.now_s + lag_s
+        return marker
+
+    def look(self, rule, markers):
+        self.looks.append(list(markers))
+        if self.errors:
+            raise self.errors.pop(0)
+        return [one for one in markers if self.arrivals_s.get(one, math.inf) <= self.world.now_s]
+
+    async def commit(self, rule, timeout_s):
+        self.checkpoints.append(timeout_s)
+        return self.write(self.lag_s)
+
+    def source(self, **fields):
+        usual = {"origin": lambda: HERE, "witness": self.witness, "is_replica": lambda: True}
+        return Source("db:2", self.look, **{"upstream": lambda: self, **usual, **fields})
+
+    def read(self, session, rule=STRICT, *, decides=True, has_markers=True, **fields):
+        """Returns "read", "moved", the counted reason or the error's class, and the seconds."""
+        self.world.sleep(0)
+        began_s, before = self.world.now_s, self.world.counted
+        source = self.source(**fields) if has_markers else None
+        try:
+            with use_session(session):
+                steps = self.reader.wait([rule], source, is_async=False, decides=decides)
+                outcomes = ["moved"] * run_now(steps)
+        except RendezvousError as error:
+            self.error, outcomes = error, [type(error).__name__]
+        outcomes += (self.world.counted - before).elements()
+        return " ".join(outcomes) or "read", round(self.world.now_s - began_s, 1)
+
+
+class Node:
+    """A client of a node that holds one request, and describes one branch on each page."""
+
+    region = "eu"
+
+    def __init__(self, world):
+        self.world, self.branches, self.calls = world, {}, []
+        self.revision, self.error, self.wait_error, self.is_silent = 5, None, None, False
+
+    def add(self, branch_id, closes_in_s=math.inf, region="eu", **fields):
+        usual = {"locator": b"", "writer": "w", "monitored": True}
+        self.branches[branch_id] = SimpleNamespace(
+            branch_id=branch_id,
+            service=branch_id.partition("-")[0],
+            regions=[SimpleNamespace(region=region, status=Status.OPEN)],
+            closed_s=self.world.now_s + closes_in_s,
+            **usual | fields,
+        )
+        return branch_id
+
+    @property
+    def verbs(self):
+        return " ".join(one.verb for one in self.calls)
+
+    def describe_request(self, *, page_token, required_branches, **options):
+        self._note("page" if page_token else "describe", required=required_branches, **options)
+        branches, first = list(self.branches.values()), int(page_token or 0)
+        for one in branches:
+            one.verdict = Verdict.CLOSED if one.closed_s <= self.world.now_s else Verdict.HOLDS
+        return SimpleNamespace(
+            branches=branches[first : first + 1],
+            missing_branches=[one for one in required_branches if one not in self.branches],
+            next_page_token=str(first + 1) if branches[first + 1 :] else "",
+            revision=self.revision + first,
+            cluster_identity="",
+        )
+
+    def wait_request(self, *, services, timeout, required_branches=(), **options):
+        self._note("wait", services=services, timeout=timeout, **options)
+        if self.wait_error:
+            raise self.wait_error
+        ends_s = [one.closed_s for one in self.branches.values() if one.service in services]
+        ends_s += [math.inf for one in required_branches if one not in self.branches]
+        left_s = max([self.world.now_s, *ends_s]) - self.world.now_s
+        self.world.sleep(min(left_s, timeout))
+        if left_s > timeout:
+            raise DeadlineExceeded("still open", details={"evidence": "timeout"})
+        return SimpleNamespace(revision=self.revision)
+
+    def check_request(self, request_id, *, timeout):
+        self._note("check", timeout=timeout)
+
+    def _note(self, verb, **options):
+        self.calls.append(SimpleNamespace(verb=verb, **options))
+        if self.is_silent:
+            self.world.sleep(options["timeout"])
+            raise DeadlineExceeded("no answer")
+        if self.error:
+            raise self.error
