@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast
 from types import SimpleNamespace
 
 import msgpack
@@ -10,6 +11,7 @@ from core_builders import Log, branch, scope
 
 from rendezvous_raft.core import batches, model, queries, snapshot
 from rendezvous_raft.core.past import NOTE_BYTES, Past
+from rendezvous_raft.protocol.limits import StateLimits
 
 
 @pytest.fixture
@@ -150,3 +152,21 @@ def test_members_compare_equal_whatever_they_have_packed(
     stored = other.machine.state.settled_order
     assert "".join(one for one in stored if isinstance(stored[one], tuple)) == packed
     assert msgpack.packb(captured(other.machine)) == msgpack.packb(captured(log.machine))
+
+
+@pytest.mark.parametrize(("count", "held"), [(2, 2), (3, 0)])
+def test_a_new_request_may_reach_its_limit_of_branches_at_once(count, held):
+    log = Log(StateLimits(branches_per_request_max=2))
+    log.add(*map(branch, "abc"[:count]))
+    assert log.machine.state.branches_open == held
+
+
+
+def test_a_request_that_is_overdue_returns_to_its_order_with_a_close(log):
+    log.activate(EVIDENCE_VERSION)
+    log.apply(BeginPast(log.command_id(), "1", 0, 0, 0))
+    log.expire()
+    assert list(log.machine.state.overdue_order) == ["c", "d"]
+    log.close("c", "eu")
+    log.add(branch("e"), request_id="d")
+    assert not log.machine.state.overdue_order

@@ -327,3 +327,13 @@ def test_the_original_judges_each_part_of_a_scope_by_itself(asked, unknown, stat
     known = (part != unknown for part in ("place", "tag", "waiter_service"))
     assert queries.recognise(log.request(), asked) == queries.Recognition(*known)
     assert queries.regional_status(log.machine.state, log.request(), asked).name == status
+
+
+
+def test_a_check_sees_the_branches_to_which_a_wait_gives_way():
+    log = Log()
+    log.add(branch("a", zone="a"), branch("z", zone="z"))
+    log.begin_wait("lease", scope(zone="z"))
+    assert not log.blocking(scope(zone="a"))
+    for check in queries.status, queries.regional_status:
+        assert check(log.machine.state, log.request(), scope(zone="a")) is Status.OPEN

@@ -9,6 +9,7 @@ from chaos.benches.virtual_time import advance
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, ActivateVersion, LookUpBranches
 from rendezvous_raft.core.past import IdRange, Past
 from rendezvous_raft.node import absence, look_ups
+from rendezvous_raft.node.expiry import Expiry
 from rendezvous_raft.protocol.limits import as_digits
 
 BEGUN_MS = 1_800_000_000_000
@@ -72,3 +73,24 @@ async def test_look_ups_are_bounded_and_repeated_after_two_seconds(bench, state,
     for later_ms, expected in (1_999, []), (1, ["a"]):
         state.time_ms += later_ms
         assert await asked("a") == expected
+
+
+@pytest.mark.parametrize(
+    ("idle", "share", "left"),
+    [
+        ("overdue_ttl_ms", 0.00001, 0),
+        ("open_ttl_ms", 0.75, 20),
+        ("open_ttl_ms", 0.78, 19),
+        ("settled_ttl_ms", 0.9, 20),
+        ("settled_ttl_ms", 0.93, 19),
+    ],
+)
+async def test_the_fuller_the_state_the_sooner_open_requests_leave(bench, state, idle, share, left):
+    for n in range(20):
+        bench.opened(branch(f"b{n}", "eu"), request_id=f"r{n}")
+    state.time_ms += getattr(bench.limits, idle)
+    bench.engine.state_bytes_max = most = int(state.size_bytes / share)
+    if command := Expiry(bench.engine, bench.limits, bench.ids, bench.node._waits)._eviction(state):
+        assert command.lost_bytes_max == min(most // 20, 32 * 2**20)
+        bench.elsewhere(command)
+    assert (len(state.requests), command is None) == (left, left == 20)

@@ -122,3 +122,22 @@ def test_releases_are_kept_for_a_minute_and_the_oldest_gives_way(monkeypatch):
     for seconds, kept in (0, "bc"), (58, "bc"), (1, "c"), (1, ""):
         early.grow_older(seconds)
         assert "".join(one for one in "abc" if early.covers_unregistered(one, "eu")) == kept
+
+
+async def test_a_lease_is_renewed_three_times_in_its_life(bench):
+    bench.opened(branch("b"))
+    await bench.blocked(bench.wait(scope(zone="z")))
+    (first,) = bench.engine.proposed_of(BeginWait)
+    for pause_s, count in (first.ttl_ms / 1000 - 0.0001, 3), (0.0002, 4):
+        await advance(pause_s)
+        assert len(bench.engine.proposed_of(BeginWait)) == count
+
+
+
+async def test_a_wait_that_leaves_takes_no_wake_up_from_another(bench):
+    waits = [bench.wait(scope(region="eu"), required=("b",), timeout_s=s) for s in (1, 9)]
+    first, second = map(bench.start, waits)
+    await first
+    bench.node.release([close("b", "eu")])
+    assert (await second).blocked_for_s == pytest.approx(1)
+    bench.nothing_is_left()

@@ -104,3 +104,19 @@ def test_a_block_tracks_only_its_own_service():
     with blocks.tracking("shop"):
         assert (blocks.is_tracked("shop"), blocks.is_tracked("mail")) == (True, False)
     assert not blocks.is_tracked("shop")
+
+
+def test_a_script_is_trusted_for_a_minute_after_its_first_write(world):
+    session = lasting()
+    assert session.unprotected == "no_request"
+    for pause_s, reason in (59.5, ""), (0.5, "no_request"):
+        session.inherit({"shop-1": HERE})
+        world.sleep(pause_s)
+        assert session.unprotected == reason
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_process_that_has_served_needs_only_its_own_markers(server, fresh):
+    session = LastingSession(lambda: "r", {"shop-1": HERE}, lambda: True)
+    rule = replace(STRICT, fresh=fresh, fresh_paths=["/keys"] if fresh else None)
+    assert server.reader.sufficient_markers(session, rule) == ["shop-1"]
