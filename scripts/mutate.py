@@ -154,6 +154,10 @@ def _behaviour(text: str) -> str | None:
             node.test = ast.Constant(value=False)
         if isinstance(node, ast.AnnAssign) and ast.unparse(node.annotation) == "TypeAlias":
             node.value = None
+        if isinstance(node, ast.arguments):  # Cosmic Ray takes a bare `*` for a multiplication.
+            node.args = node.posonlyargs + node.args + node.kwonlyargs
+            node.defaults += filter(None, node.kw_defaults)
+            node.posonlyargs, node.kwonlyargs, node.kw_defaults = [], [], []
         for field in ("annotation", "returns", "decorator_list"):
             vars(node).pop(field, None)
     return ast.dump(module)
@@ -169,12 +173,12 @@ class Suite:
     coverage: CoverageData
 
     def tests_of(self, mutant: Mutant) -> dict[str, float]:
-        """Returns the tests that run the mutant's line. For a constant, any line of its file."""
+        """Returns the tests that run the mutant's line. For a constant, all that are near it."""
         by_line = self.coverage.contexts_by_lineno(str(self.tree / mutant.path))
-        if not by_line:
-            return {}
         if (start := mutant.statement_line) is None:
             contexts = list(itertools.chain(*by_line.values()))
+            near = f"tests/{Path(mutant.path).parts[1]}/"  # other files use the constant too
+            contexts += (f"{name}|" for name in self.seconds if name.startswith(near))
         else:  # Python reports not every line of a long statement.
             contexts = by_line.get(mutant.line) or by_line.get(start, [])
         names = {context.rpartition("|")[0] for context in contexts}
@@ -392,7 +396,7 @@ def _arguments() -> argparse.Namespace:
     code, tests = [f"rendezvous_raft/{one}" for one in CODE], [f"tests/{one}" for one in TESTS]
     parser.add_argument("--mutants", type=int, default=100, help="the size of the sample")
     parser.add_argument("--seed", type=int, default=1, help="chooses the sample")
-    parser.add_argument("--seconds", type=float, default=30, help="of tests for one mutant")
+    parser.add_argument("--seconds", type=float, default=30.0, help="of tests for one mutant")
     parser.add_argument("--code", nargs="+", default=code, help="where to plant the bugs")
     parser.add_argument("--tests", nargs="+", default=tests, help="the tests to choose from")
     parser.add_argument(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast
 from types import SimpleNamespace
 
 import msgpack
@@ -10,6 +9,7 @@ import pytest
 from core_builders import Log, branch, scope
 
 from rendezvous_raft.core import batches, model, queries, snapshot
+from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast, RegisterRequest
 from rendezvous_raft.core.past import NOTE_BYTES, Past
 from rendezvous_raft.protocol.limits import StateLimits
 
@@ -161,7 +161,6 @@ def test_a_new_request_may_reach_its_limit_of_branches_at_once(count, held):
     assert log.machine.state.branches_open == held
 
 
-
 def test_a_request_that_is_overdue_returns_to_its_order_with_a_close(log):
     log.activate(EVIDENCE_VERSION)
     log.apply(BeginPast(log.command_id(), "1", 0, 0, 0))
@@ -170,3 +169,9 @@ def test_a_request_that_is_overdue_returns_to_its_order_with_a_close(log):
     log.close("c", "eu")
     log.add(branch("e"), request_id="d")
     assert not log.machine.state.overdue_order
+
+
+@pytest.mark.parametrize("length", [15, 16, 17])
+def test_all_versions_take_the_same_ids_for_keys(log, length):
+    log.apply(RegisterRequest(b"k" * length, "keyed", 0))
+    assert len(log.machine.state.keyed_answers) == (length == 16)

@@ -329,7 +329,6 @@ def test_the_original_judges_each_part_of_a_scope_by_itself(asked, unknown, stat
     assert queries.regional_status(log.machine.state, log.request(), asked).name == status
 
 
-
 def test_a_check_sees_the_branches_to_which_a_wait_gives_way():
     log = Log()
     log.add(branch("a", zone="a"), branch("z", zone="z"))

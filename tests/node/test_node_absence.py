@@ -94,3 +94,11 @@ async def test_the_fuller_the_state_the_sooner_open_requests_leave(bench, state,
         assert command.lost_bytes_max == min(most // 20, 32 * 2**20)
         bench.elsewhere(command)
     assert (len(state.requests), command is None) == (left, left == 20)
+
+
+async def test_a_wait_protects_its_request_one_pulse_before_the_expiry(bench, state):
+    limits, expiry = bench.limits, Expiry(bench.engine, bench.limits, bench.ids, bench.node._waits)
+    await bench.blocked(bench.wait(required=("b",)))
+    for early_ms, kept in (1, []), (0, ["r1"]):
+        state.time_ms = limits.settled_ttl_ms - limits.pulse_elapsed_ms_max - early_ms
+        assert list(expiry._waited_for(state)) == kept

@@ -6,9 +6,10 @@ import pytest
 from node_bench import LOCAL, R1, branch, close, failure_of, scope, session
 
 from chaos.benches.virtual_time import advance, settle
-from rendezvous_raft.core.commands import BeginWait
+from rendezvous_raft.core.commands import BATCHES_VERSION, BeginWait
 from rendezvous_raft.node import conditions, parked_waits
-from rendezvous_raft.node.calls import WaitQuery
+from rendezvous_raft.node.calls import BranchClosing, BranchRegistration, WaitQuery
+from rendezvous_raft.node.ports import HURRY_S
 
 
 async def timed(bench, call):
@@ -133,7 +134,6 @@ async def test_a_lease_is_renewed_three_times_in_its_life(bench):
         assert len(bench.engine.proposed_of(BeginWait)) == count
 
 
-
 async def test_a_wait_that_leaves_takes_no_wake_up_from_another(bench):
     waits = [bench.wait(scope(region="eu"), required=("b",), timeout_s=s) for s in (1, 9)]
     first, second = map(bench.start, waits)
@@ -141,3 +141,56 @@ async def test_a_wait_that_leaves_takes_no_wake_up_from_another(bench):
     bench.node.release([close("b", "eu")])
     assert (await second).blocked_for_s == pytest.approx(1)
     bench.nothing_is_left()
+
+
+async def test_a_call_waits_for_a_registration_only_if_it_asks_to(bench):
+    for method, call in (
+        (bench.node.register_branches, BranchRegistration(R1, (branch("b", parent="none"),))),
+        (bench.node.close_branches, BranchClosing((close("none"),))),
+        (bench.node.wait, WaitQuery("none", scope(), 9)),
+    ):
+        assert (await timed(bench, failure_of(method(call, deadline_s=bench.deadline_s))))[1] == 0
+
+
+@pytest.mark.parametrize(("region", "hurries"), [("eu", False), ("us", True)])
+async def test_a_wait_for_an_open_branch_relies_on_the_feed_of_its_region(bench, region, hurries):
+    name, asked = "post-01J80000000000000000000002", []
+    bench.engine.hurry = lambda: asked.append(True)
+    bench.opened(branch(name, "eu"))
+    bench.node.urgency.note_feed([close(name, region)])
+    await bench.blocked(bench.wait(scope(region="eu")))
+    assert bool(asked) == hurries
+
+
+@pytest.mark.parametrize(("most", "is_blocked"), [(3, True), (2, False)])
+async def test_a_glance_follows_dependencies_only_in_a_small_request(
+    bench, monkeypatch, most, is_blocked
+):
+    monkeypatch.setattr(conditions, "WATCHED_MAX", most)
+    bench.opened(
+        branch("a", "us"), branch("b", "eu", service="mail", parent="a"), branch("c", "us")
+    )
+    query = WaitQuery(R1, scope("post", region="eu", dependencies=True), 9)
+    condition = conditions.Condition(query, bench.engine, None, awaits_registration=False)
+    assert condition.is_blocked_at_a_glance() == is_blocked
+
+
+@pytest.mark.parametrize("given_up", [0, 1, 3])
+async def test_each_part_of_a_batch_is_reported_once(bench, given_up):
+    bench.engine.state.state.version, bench.engine.holding = BATCHES_VERSION, True
+    batch = [BranchRegistration(name, (branch(name),)) for name in "abc"]
+    (write,) = bench.node.begin_registrations(batch, bench.deadline_s)
+    for place in range(given_up):
+        write.give_up(place)
+    bench.engine.commit()
+    await settle()
+    expected = ["cancelled"] * given_up + ["applied"] * (3 - given_up)
+    assert ["applied" if one else "cancelled" for one in write.end()] == expected
+    assert bench.book.proposals == expected
+
+
+async def test_one_lost_request_to_hurry_does_no_harm(bench):
+    asked = []
+    bench.engine.hurry = lambda: asked.append(True)
+    await bench.wait(required=("b",), timeout_s=0.9 * HURRY_S)
+    assert len(asked) == 3

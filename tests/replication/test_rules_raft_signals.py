@@ -291,3 +291,20 @@ def test_a_transfer_holds_the_log_until_it_stalls_or_is_abandoned(bench):
 def test_a_member_that_has_not_greeted_yet_is_taken_to_hold_its_seat(bench):
     (raft := bench["a"].raft).directories.clear()
     assert raft.is_reachable("b")
+
+
+def test_a_conflict_sends_the_leader_back_no_further_than_the_base(bench):
+    append, _ = heartbeat(bench)
+    (raft := bench["b"].raft).propose(b"x")
+    raft.log.drop_before(2)
+    raft.receive("c", append | {"term": 2, "prev_index": 3, "prev_term": 2})
+    assert bench.take(sender="b")[0].message["hint"] == 3
+
+
+def test_a_lost_probe_is_repeated_after_four_heartbeats(bench):
+    (raft := bench["a"].raft).peer_connected("b")
+    raft.receive("b", heartbeat(bench)[1])
+    for heartbeats, probes in (3.9, 0), (0.2, 1):
+        bench.clock.advance(heartbeats * bench.timers.heartbeat_s)
+        raft.replicate_all()
+        assert len(bench.take(receiver="b")) == probes

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 from tracking_bench import Node, Server, World
 
 
 @pytest.fixture
-def world(monkeypatch):
+def world(monkeypatch, caplog):
+    own = threading.get_ident()  # The background work of an earlier test may still log.
+    monkeypatch.setattr(caplog.handler, "filters", [lambda record: record.thread == own])
     return World(monkeypatch)
 
 

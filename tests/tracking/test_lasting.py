@@ -11,7 +11,7 @@ from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import use_session
 from rendezvous_raft.tracking import blocks, unprotected
 from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
-from rendezvous_raft.tracking.sources import LOOK_MAX, Witness
+from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
 
 
 def lasting(*markers):
@@ -120,3 +120,57 @@ def test_a_process_that_has_served_needs_only_its_own_markers(server, fresh):
     session = LastingSession(lambda: "r", {"shop-1": HERE}, lambda: True)
     rule = replace(STRICT, fresh=fresh, fresh_paths=["/keys"] if fresh else None)
     assert server.reader.sufficient_markers(session, rule) == ["shop-1"]
+
+
+def starting(*markers, is_server=False):
+    return LastingSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: is_server, bool)
+
+
+@pytest.mark.parametrize(
+    ("has_written", "is_replica", "fresh", "checkpoints"),
+    [
+        (False, True, False, 1),
+        (False, False, False, 0),
+        (True, True, False, 0),
+        (True, True, True, 1),
+    ],
+)
+def test_a_command_takes_a_checkpoint_only_if_its_read_lacks_evidence(
+    server, has_written, is_replica, fresh, checkpoints
+):
+    session, rule = starting(*[server.write()] * has_written), replace(STRICT, fresh=fresh)
+    assert (server.reader.sufficient_markers(session, rule) is None) == (fresh or not has_written)
+    assert server.read(session, rule, is_replica=lambda: is_replica) == ("read", 0)
+    assert len(server.checkpoints) == checkpoints
+
+
+@pytest.mark.parametrize(
+    ("decides", "pause_s", "checkpoints"), [(False, 0.9, 1), (False, 1.1, 2), (True, 0, 2)]
+)
+def test_the_two_waits_of_one_read_share_a_checkpoint(server, world, decides, pause_s, checkpoints):
+    async def is_primary(_):
+        world.sleep(0.001)
+        return False
+
+    server.is_primary = is_primary
+    server.read(session := starting(), decides=decides)
+    world.sleep(pause_s)
+    server.read(session)
+    assert len(server.checkpoints) == checkpoints
+
+
+@pytest.mark.parametrize(("lag_s", "outcome"), [(0, "read"), (9, "no_request")])
+def test_the_first_read_of_a_transaction_decides_for_all(server, lag_s, outcome):
+    server.lag_s, session, snapshot = lag_s, starting(is_server=True), Snapshot()
+    assert [server.read(session, snapshot=snapshot)[0] for _ in "123"] == [outcome] * 3
+    assert len(server.checkpoints) == 1
+
+
+@pytest.mark.parametrize(
+    ("make", "options", "count"),
+    [(starting, {}, 0), (starting, {"has_source": False}, 1), (lasting, {}, 1)],
+)
+def test_a_read_that_can_get_a_checkpoint_is_not_counted_beforehand(world, make, options, count):
+    with use_session(make()):
+        unprotected.note_read([STRICT], is_replica=True, **options)
+    assert world.counted.total() == count

@@ -17,7 +17,7 @@ from rendezvous_raft.tracking.observations import Finding, note
 
 
 @pytest.fixture(autouse=True)
-def sent(monkeypatch, tmp_path):
+def sent(world, monkeypatch, tmp_path):
     """Returns what has reached `rendezvous run`. A file stands in for the pipe."""
 
     def receive():

@@ -213,7 +213,9 @@ def test_nobody_waits_for_a_write_that_cannot_arrive(server):
     assert server.read(page_after(left_open)) == ("cookie", 0.5)
 
 
-@pytest.mark.parametrize(("age_s", "waits_s"), [(1, [0.5, 0]), (-5, [0.5, 0.5]), (60, [0, 0])])
+@pytest.mark.parametrize(
+    ("age_s", "waits_s"), [(1, [0.5, 0]), (59, [0.5, 0]), (-5, [0.5, 0.5]), (60, [0, 0])]
+)
 def test_only_one_page_waits_in_vain_for_its_cookie(server, age_s, waits_s):
     marker = new_id(age_s)
     assert [server.read(page_after(marker), MOVING) for _ in "12"] == [

@@ -34,7 +34,7 @@ class Client:
 
 
 @pytest.fixture
-def client(monkeypatch):
+def client(world, monkeypatch):
     client = Client()
     monkeypatch.setattr(registrar, "_submit", lambda one, **_: client.queued.append(one.is_over))
     monkeypatch.setattr(registrar.reports, "offer_summaries", lambda *_: None)

@@ -36,7 +36,7 @@ class World:
         self._before = Counter(reads_without_evidence())
         monkeypatch.setattr(clock, "monotonic", lambda: self.now_s)
         monkeypatch.setattr(clock, "monotonic_ns", lambda: round(self.now_s * 1e9))
-        monkeypatch.setattr(clock, "time_ns", lambda: 18 * 10**17 + clock.monotonic_ns())
+        monkeypatch.setattr(clock, "time_ns", lambda: 17 * 10**17 + clock.monotonic_ns())
         monkeypatch.setattr(reads, "time", self)
         monkeypatch.setattr(problems, "reported", problems.Recent())
         monkeypatch.setattr(unprotected, "_reported", set())
@@ -73,7 +73,7 @@ def page_after(*markers, patience_s=0.5):
 
 def begin_write(session, identity="primary", rule=STRICT, client=None, **options):
     """Returns an open write and its marker."""
-    options = {"witness": Witness(identity), **options}
+    options = {"witness": Witness(identity), "ulid": lambda: horizon.split(new_id())[1], **options}
     write = writes.Write(client, session, "db:1", HERE, **options)
     write.add([rule])
     return write, write.markers[0][1]
