@@ -289,6 +289,13 @@ def variables_of(session: Session) -> Context:
     return variables
 
 
+def _detached(session: Session | None) -> _Block:
+    """Returns a block that its caller makes the current one for each step of a request."""
+    global _was_used  # noqa: PLW0603 - a fact about the whole process
+    _was_used = True
+    return _Block(session, None)
+
+
 def _begin(session: Session | None) -> tuple[_Block, Token[_Block | None]]:
     global _was_used  # noqa: PLW0603 - a fact about the whole process
     _was_used = True

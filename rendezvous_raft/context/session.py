@@ -99,6 +99,7 @@ class _Progress:
         "others_open",
         "others_revision",
         "own",
+        "owner",
         "paths",
         "proceeds",
         "reads",
@@ -163,6 +164,8 @@ class _Progress:
         """When the request last received a context that was full or unreadable."""
         self.is_damaged = False
         self.reads: Any = None
+        self.owner: Callable[[], Any] | None = None
+        """A weak reference to the hook that owns its HTTP request. See `propagation/nesting.py`."""
         self.weak_sessions: dict[str | None, Any] | None = None
         """What stands for each zone in the queues of the background. See `client/holdings.py`."""
 
@@ -252,6 +255,7 @@ class Session:
     def note_shared(self) -> None:
         """Notes that others may write for the request, although its context has not left."""
         self._progress.is_private = False
+        self.note_change()
         self.register_deferred()
 
     def defer(self, branch_id: str, register: Callable[[], None]) -> bool:
@@ -434,6 +438,7 @@ class Session:
     @task.setter
     def task(self, task: str) -> None:
         self._progress.task = task
+        self.note_change()  # A rule may make the task fresh.
 
     @property
     def reads(self) -> Any:

@@ -244,7 +244,7 @@ class IncomingCall:
         addresses: Iterable[str] = (),
     ) -> None:
         self._on_dropped = on_dropped
-        self._received, is_damaged = _read(headers, on_dropped)
+        self._received, is_damaged = _read(headers, on_dropped) if headers else (None, False)
         self._sent, is_unreadable = self._received, is_damaged
         if self._received and admission and not admission.accepts(self._received, addresses):
             self._received, is_damaged = None, True

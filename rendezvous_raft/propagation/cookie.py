@@ -20,11 +20,13 @@ of its value, in a cookie whose name follows from its secret.
 from __future__ import annotations
 
 import hmac
+import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
+from operator import attrgetter
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.propagation import stamps
@@ -57,6 +59,8 @@ FINISHED = ";s=1"
 CUT = "cut"
 CUT_S = 60
 """For how long after a request the cookie says that it has dropped that request."""
+
+_find_values = re.compile(rf";\s*{NAME}=([^;\s]*)").findall
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,7 +236,7 @@ class BrowserCookie:
         cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
         return _encoded(self.secret, [*lines, *cut])
 
-    def _read(self, header: str) -> tuple[list[_Line], int, bool]:
+    def _read(self, header: str) -> tuple[tuple[_Line, ...], int, bool]:
         """Reads all our cookies. Damaged, foreign and expired ones have no entries.
 
         Returns:
@@ -240,25 +244,18 @@ class BrowserCookie:
             written the cookie `rendezvous`.
         """
         if NAME not in header:
-            return [], 0, False
-        cookies = [cookie.strip().partition("=") for cookie in header.split(";")]
-        texts = [text for name, _, text in cookies if name == NAME and len(text) <= VALUE_BYTES_MAX]
-        values = [_verified(self.secret, text) for text in texts[-VALUES_MAX:]]
-        backup_name = _backup_name(self.secret)
-        saved = next((text for name, _, text in cookies if name == backup_name), "")
-        backup = _restored(self.secret, saved) if 0 < len(saved) <= VALUE_BYTES_MAX else _Value()
-        ours = [value for value in values if value.lines]
-        # Our own cookie has the requests for which its backup had no room.
-        cut_until_s, now_s = max(value.cut_until_s for value in ours or [backup]), time()
-        lines: dict[str, _Line] = {}
-        for value in (*ours, backup):
-            for line in value.lines:
-                if line.expires_s > now_s:
-                    lines.setdefault(line.context.request_id, line)
-        if lines and max(len(texts), len(lines)) > VALUES_MAX:
-            cut_until_s = ceil(now_s) + CUT_S
-        newest = sorted(lines.values(), key=lambda line: -line.expires_s)[:VALUES_MAX]
-        return newest, cut_until_s, len(ours) < len(values)
+            return (), 0, False
+        header, now_s = f";{header}", time()
+        texts, found = _find_values(header), _find_backup(self.secret)(header)
+        saved = found[1] if found and len(found[1]) <= VALUE_BYTES_MAX else ""
+        is_usual = len(texts) == 1 and len(texts[0]) <= VALUE_BYTES_MAX
+        merge = _merged if is_usual else _merged.__wrapped__  # which keeps the cache small
+        lines, cut_until_s, has_neighbour = merge(self.secret, saved, *texts)
+        while lines and lines[-1].expires_s <= now_s:
+            lines = lines[:-1]
+        if lines and (len(texts) > VALUES_MAX or len(lines) > VALUES_MAX):
+            lines, cut_until_s = lines[:VALUES_MAX], ceil(now_s) + CUT_S
+        return lines, cut_until_s, has_neighbour
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,7 +293,27 @@ class _Value:
     cut_until_s: int = 0
 
 
-@lru_cache(maxsize=256)  # a browser sends the same cookie with each request
+_NO_VALUE = _Value()
+
+
+@lru_cache(maxsize=256)  # a browser sends the same cookies with each request
+def _merged(secret: str, saved: str, *texts: str) -> tuple[tuple[_Line, ...], int, bool]:
+    """See `BrowserCookie._read`. The entries include those that have expired."""
+    texts = tuple(text for text in texts if len(text) <= VALUE_BYTES_MAX)[-VALUES_MAX:]
+    ours = {text: value for text in texts if (value := _verified(secret, text)).lines}
+    is_new = saved and saved not in map(_abridged, ours)
+    backup = _restored(secret, saved) if is_new else _NO_VALUE
+    # Our own cookie has the requests for which its backup had no room.
+    cut_until_s = max(value.cut_until_s for value in ours.values() or [backup])
+    lines: dict[str, _Line] = {}
+    for value in (*ours.values(), backup):
+        for line in value.lines:
+            lines.setdefault(line.context.request_id, line)
+    newest = sorted(lines.values(), key=attrgetter("expires_s"), reverse=True)
+    return tuple(newest), cut_until_s, len(ours) < len(set(texts))
+
+
+@lru_cache(maxsize=256)
 def _verified(secret: str, value: str) -> _Value:
     payload, _, signature = value.partition(".")
     if not (value.isascii() and hmac.compare_digest(signature, _signature(secret, payload))):
@@ -311,7 +328,6 @@ def _verified(secret: str, value: str) -> _Value:
     return _Value(tuple(lines), cut_until_s)
 
 
-@lru_cache(maxsize=256)
 def _restored(secret: str, backup: str) -> _Value:
     if not backup.isascii():
         return _Value()
@@ -332,6 +348,11 @@ def _encoded(secret: str, lines: list[str]) -> str:
 @lru_cache(maxsize=16)
 def _backup_name(secret: str) -> str:
     return f"{NAME}-{hmac.digest(secret.encode(), b'rendezvous-backup-1', 'sha256')[:4].hex()}"
+
+
+@lru_cache(maxsize=16)
+def _find_backup(secret: str) -> Callable[[str], re.Match[str] | None]:
+    return re.compile(rf";\s*{_backup_name(secret)}=([^;\s]*)").search
 
 
 def _signature(secret: str, payload: str) -> str:

@@ -24,7 +24,7 @@ def combined(
     A single cookie must then appear twice, which changes nothing for a browser. Without room for
     that, it comes last, because a wrapper that builds a dictionary keeps the last header.
     """
-    if not (ours and _cookie_places(ours) and (places := _cookie_places(own))):
+    if not (ours and (places := _cookie_places(own)) and _cookie_places(ours)):
         return [*own, *ours]
     last = places[-1]
     room = min(room_beside(own) - size_of(ours), REPEATED_BYTES_MAX)

@@ -10,12 +10,13 @@ current session. But calls of other users can inherit that session too:
 | reaches a server that the request has started | it names another port |
 | runs in a worker thread that the request has started | the thread has only borrowed the session |
 """
+# ruff: noqa: SLF001 - each release freezes the public members of a session
 
 from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from rendezvous_raft.context import _Borrowed, _current, entered_session
 from rendezvous_raft.propagation.calls import IncomingCall
@@ -24,9 +25,6 @@ IN_REQUEST = "rendezvous.in_request"
 """Marks the WSGI environment or ASGI scope of a call that has an owner."""
 _NO_LISTENER = frozenset({"", "None", "0", "80", "443"})
 """The ports that bridges and clients within a process name if they know of no socket."""
-
-_unanswered: WeakValueDictionary[object, Owner] = WeakValueDictionary()
-"""By the identity of their sessions."""
 
 
 class Owner:
@@ -38,12 +36,12 @@ class Owner:
         self.call, self.listener = call, _listener(request)
         if call.session is not None:
             request[IN_REQUEST] = True
-            _unanswered[call.session.identity] = self
+            call.session._progress.owner = ref(self)
 
     def note_response(self) -> None:
         """Notes that the response begins, so that it can name no further writes."""
         if self.call.session is not None:
-            _unanswered.pop(self.call.session.identity, None)
+            self.call.session._progress.owner = None
 
 
 def is_marked(request: Mapping[str, Any]) -> bool:
@@ -60,7 +58,9 @@ def enclosing_call(request: Mapping[str, Any]) -> IncomingCall | None:
     if block is None or isinstance(block, _Borrowed):
         return None
     session = entered_session()
-    if session is None or session.has_ended or not (owner := _unanswered.get(session.identity)):
+    find_owner = None if session is None or session.has_ended else session._progress.owner
+    owner: Owner | None = find_owner() if find_owner else None
+    if owner is None:
         return None
     listener = _listener(request)
     return owner.call if listener == owner.listener or listener in _NO_LISTENER else None

@@ -13,8 +13,9 @@ from rendezvous_raft.context import (
     DropHook,
     ResultT,
     Session,
+    _Block,
     _current,
-    use_session,
+    _detached,
 )
 from rendezvous_raft.propagation.calls import Admission, Hold, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.drops import counting_drops
@@ -81,7 +82,7 @@ class ContextMiddleware:
                 method=environ.get("REQUEST_METHOD", "GET"),
                 own=headers,
             )
-            write = start_response(status, combined(headers, new), *exc_info)
+            write = start_response(status, combined(headers, new) if new else headers, *exc_info)
             return write if call.hold is None else partial(_write_later, call.hold, write)
 
         request = _Request(call.session)
@@ -109,7 +110,9 @@ class ContextMiddleware:
 
     def _receive(self, environ: WSGIEnvironment) -> IncomingCall | None:
         """Returns the call, or None if it is part of one that a hook further out owns."""
-        headers = {name: environ[key] for key, name in _HEADERS.items() if key in environ}
+        headers = {}
+        if not environ.keys().isdisjoint(_HEADERS):
+            headers = {name: environ[key] for key, name in _HEADERS.items() if key in environ}
         cookies, tokens = environ.get("HTTP_COOKIE", ""), environ.get("HTTP_RENDEZVOUS_TOKEN", "")
         path = environ.get("PATH_INFO", "")
         paths = path, environ.get("SCRIPT_NAME", "") + path
@@ -173,10 +176,7 @@ class _Request:
     __slots__ = ("_block",)
 
     def __init__(self, session: Session | None) -> None:
-        with use_session(session):
-            self._block = _current.get()
-        if self._block is not None:
-            self._block.is_over = False  # it continues in each step
+        self._block: _Block | None = _detached(session)
 
     def run(self, step: Callable[..., ResultT], *arguments: object) -> ResultT:
         token = _current.set(self._block)
@@ -204,7 +204,7 @@ class _Body:
 
     def __next__(self) -> bytes:
         if self._steps is None:  # not earlier: if this fails, the server must still call `close`
-            self._steps = self._request.run(lambda: iter(self._parts))
+            self._steps = self._request.run(iter, self._parts)
         try:
             return self._request.run(self._steps.__next__)
         finally:

@@ -72,6 +72,8 @@ class Tracked:
         """Those of its server, if all are for the whole database."""
         self.may_be_alias = True
         """Whether `aliases.resolve` has yet to see it."""
+        self.has_factory = False
+        """Whether the adapter of Django has found it in `factories.made_by`."""
         self.is_in_call = False
         self.lock: Any = asyncio.Lock() if link.is_async else threading.Lock()
         """For drivers whose connections can be shared. A marker has to stay with its COMMIT."""
@@ -81,12 +83,15 @@ class Tracked:
         session = current_session()
         if session is None or session.unprotected:
             return False
-        witness, rules, changes = self.peer.witness, self.rules, session.changes
+        witness, changes = self.peer.witness, session.changes
         last = witness.settled_for
         if last and last[1] == changes and last[0]() is session and not prepared.pending:
             return True
         if owner.reader.is_idle(session):
+            if not session.is_lasting:  # whose needs also change with time
+                witness.settled_for = ref(session), changes
             return True
+        rules = self.rules
         if prepared.pending and any(one in prepared.pending for one in session.markers):
             return False  # anybody may have committed it since the last read
         if not rules:

@@ -99,8 +99,14 @@ def _execute(
     if type(cursor.cursor) is MovedCursor:
         cursor.cursor = cursor.cursor.own
     database = cursor.db
-    if database.vendor in _VENDORS and database.connection not in made_by:
+    tracked = owner.known(database.connection)
+    if tracked is not None and tracked.has_factory:
+        if tracked.is_settled(owner):
+            return original(cursor, sql, params, *rest)
+    elif database.vendor in _VENDORS and database.connection not in made_by:
         _note_factory(owner, database)
+    elif tracked is not None:
+        tracked.has_factory = True
     if (
         primary.may_move(owner, database.connection)
         and isinstance(sql, str)
