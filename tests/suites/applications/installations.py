@@ -120,8 +120,9 @@ class Installation:
 
     def protect(self, *options):
         """Follows the README. Later commands start with `rendezvous run`."""
-        self.run("rendezvous init --standalone --apply-schema", *options, self.primary_url)
-        self.run("rendezvous doctor", self.primary_url, self.replica_url)
+        urls = self.primary_url, self.replica_url
+        self.run("rendezvous init --standalone --apply-schema", *options, *urls)
+        self.run("rendezvous doctor", *urls)
         self._log.unlink()
         self._launcher = ["rendezvous", "run"]
 
