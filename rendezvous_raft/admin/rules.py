@@ -95,7 +95,7 @@ _FRESH = """\
 fresh = true
 """
 _PRIMARY = """\
-# Where that commit goes if the application itself names only a replica.
+# Where checkpoints go if a process, such as a command, connects only to a replica.
 primary = {primary}
 """
 _PAIRS = """\
@@ -170,8 +170,8 @@ def plan_rules(
     text = _RULE.format(kind=primary.kind, **{key: as_toml(one) for key, one in fields.items()})
     if fresh:
         text += _FRESH
-        if primary.kind != "mongodb":  # its members name their primary
-            text += _PRIMARY.format(primary=as_toml(primary.address))
+    if primary.kind != "mongodb":  # its members name their primary
+        text += _PRIMARY.format(primary=as_toml(primary.address))
     try:
         before = inputs.read_text(file) if file.exists() else ""
         tables = _tables(file) if before.strip() else {}

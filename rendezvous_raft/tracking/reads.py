@@ -135,7 +135,7 @@ class Reader:
             rules, start = tuple(rules), None
             if source is not None and (lasting := self._starting(session)):
                 is_replica = await resolved(source.is_replica())
-                start = starts.StartingRead(lasting, source, is_replica=is_replica)
+                start = starts.StartingRead(lasting, source, rules, is_replica=is_replica)
             has_moved = await self._wait(
                 session, rules, source, start, is_async=is_async, decides=decides
             )

@@ -2,8 +2,9 @@
 
 Such code has no request, so nobody knows which writes it needs: a loop that polls for jobs looks
 like a report. A checkpoint that begins after the read itself is right for both. That is expensive,
-so each replica has an allowance of such reads. Beyond it, a script relies on its last checkpoint
-for the rest of its first minute, and all other reads are counted.
+so each replica has an allowance of such reads, and reads beyond it are counted. One exception holds
+for the first minute of a script: a fresh rule promises only what was committed before the script
+began, and any of its checkpoints shows that.
 
 Unless its rule is fresh, the application has not asked for these checkpoints. So the read waits
 only briefly, and stays on its replica: a nightly report must not end up on the primary.
@@ -23,14 +24,21 @@ from rendezvous_raft.tracking.demands import Cause, Demand
 from rendezvous_raft.tracking.lasting import SCRIPT_S, LastingSession
 from rendezvous_raft.tracking.sources import Rule, Source
 
-READS_MAX = 100
+READS_MAX = 1_000
 """Reads of one replica that get a checkpoint each, within `SCRIPT_S`."""
 PATIENCE_S = 2.0
 """How long a replica may take for one checkpoint. Reads that have waited so long get no more."""
+FREE_S = 0.01
+"""What a checkpoint takes on healthy servers. Only the rest of a wait counts for `PATIENCE_S`."""
 SERVERS_MAX = 1_000
 """Replicas whose allowance a session remembers."""
 SAME_READ_S = 1.0
 """The longest time between the wait that chooses a server, and the final wait of the same read."""
+
+_USED_UP = (
+    "the script has used up its checkpoints for this minute. If the code needs no commits after its"
+    " start, put it into a `fresh()` block"
+)
 
 _chosen: ContextVar[tuple[str, float, float]] = ContextVar(
     "rendezvous_start", default=("", 0.0, -math.inf)
@@ -51,7 +59,9 @@ class _Allowance:
 class StartingRead:
     """One wait of a read, in a session that `is_starting`."""
 
-    def __init__(self, session: LastingSession, source: Source, *, is_replica: bool) -> None:
+    def __init__(
+        self, session: LastingSession, source: Source, rules: Sequence[Rule], *, is_replica: bool
+    ) -> None:
         self._session, self._source, self._began_s = session, source, clock.monotonic()
         self._allowance: _Allowance | None = None
         self._has_failed = False
@@ -62,7 +72,7 @@ class StartingRead:
         self.since_s: float | None = None
         """The read would be counted without a checkpoint that began after this moment."""
         if self._is_counted and not (snapshot and snapshot.is_taken):
-            self.since_s = self._choose_moment()
+            self.since_s = self._choose_moment(rules)
             self._is_counted = self.since_s is None
 
     def demand(self, rule: Rule) -> Demand | None:
@@ -81,7 +91,7 @@ class StartingRead:
         if self.since_s is not None:
             _chosen.set(("" if is_over else source.server, self.since_s, now_s + SAME_READ_S))
         if (allowance := self._allowance) is not None:
-            allowance.wait_s -= now_s - self._began_s
+            allowance.wait_s -= max(now_s - self._began_s - FREE_S, 0.0)
             allowance.reads = 0 if self._has_failed else allowance.reads - is_over
         if is_final and not has_moved:
             if self._is_counted and rules:
@@ -89,7 +99,7 @@ class StartingRead:
             elif source.snapshot and not (source.snapshot.is_taken or self._has_failed):
                 source.snapshot.is_current = True
 
-    def _choose_moment(self) -> float | None:
+    def _choose_moment(self, rules: Sequence[Rule]) -> float | None:
         session, server, now_s = self._session, self._source.server, self._began_s
         allowance = session.allowances.get(server)
         # A web server whose framework has no hook never seems to serve, so it gets no renewal.
@@ -104,7 +114,11 @@ class StartingRead:
         if now_s < allowance.until_s and allowance.reads > 0 and allowance.wait_s > 0:
             return now_s
         is_trusted = allowance.is_first and session.is_script and session.is_complete
-        return session.began_s if is_trusted else None
+        if is_trusted and all(map(is_always_fresh, rules)):
+            return session.began_s
+        if session.is_script:
+            self._cause = _USED_UP
+        return None
 
 
 def is_always_fresh(rule: Rule) -> bool:

@@ -129,7 +129,7 @@ def test_fresh_reads_need_their_flag(words):
 )
 def test_the_pairs_of_urls_that_providers_print(url, primary):
     assert "twice" in command("init", "--standalone", url.format(1), url.format(1), status=2)
-    command("init", "--standalone", "--fresh", url.format(1), url.format(2))
+    command("init", "--standalone", url.format(1), url.format(2))
     [rule] = list(rules().values())[-1]
     assert rule["primary"] == primary
     assert rule["service"] in {"shop", "redis"}

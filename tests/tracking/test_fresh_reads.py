@@ -248,13 +248,15 @@ def starting(*, is_server=False):
 @pytest.mark.parametrize(
     ("kind", "minutes"),
     [
-        ("script", [(100, 0), (200, 10)]),
+        ("script", [(100, 10), (200, 20)]),
+        ("fresh script", [(100, 0), (200, 10)]),
         ("migration", [(100, 10), (200, 20)]),
         ("server", [(100, 10), (100, 120)]),
     ],
 )
-def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, kind, minutes):
-    rule = Rule(service="shop", **generated())
+def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypatch, kind, minutes):
+    monkeypatch.setattr(starts, "READS_MAX", 100)
+    rule = Rule(service="shop", **generated(), fresh=kind == "fresh script")
     with starting(is_server=kind == "server") as session:
         if kind == "migration":
             session.note_loss()
@@ -265,9 +267,19 @@ def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, kind, min
             replica.sleep(SCRIPT_S)
 
 
+def test_a_busy_command_is_quiet_while_each_read_has_its_checkpoint(replica, costs):
+    replica.lag_s, rule = 0.005, Rule(service="shop", **generated())
+    with starting():
+        assert sum(replica.read(rule) for _ in range(1_000)) > starts.PATIENCE_S
+        assert (len(replica.committed_s), costs.counted, costs.warnings) == (1_000, {}, [])
+        replica.read(rule)
+    assert costs.counted == {"no_request": 1}
+    assert "`fresh()` block" in costs.warnings[0]
+
+
 @pytest.mark.parametrize(
     ("lag_s", "is_down", "waited_s", "counted"),
-    [(0.3, False, 2.1, 0), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
+    [(0.3, False, 2.1, 43), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
 )
 @pytest.mark.parametrize("fields", [{}, {"fresh": True, "fresh_paths": ["/keys"]}])
 def test_a_command_that_is_not_fresh_waits_little_and_never_moves(

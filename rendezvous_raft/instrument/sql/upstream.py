@@ -184,7 +184,8 @@ class SqlUpstream:
 
         self._timeout_s, known = timeout_s, {self.key.server, primary.address.server}
         answers: dict[str, bool] = {}
-        for target in self._untried(self._candidates(rule)):
+        # `init` always writes `primary`, and its rules may have come from another environment.
+        for target in self._untried(self._candidates(rule, has_named=rule.fresh)):
             # Behind one address for both servers, any other login may lead to a third one.
             if (server := target.address.server) not in known or len(known) == 1:
                 try:
@@ -247,7 +248,7 @@ class SqlUpstream:
             if not (is_old and (one.address.server, one.factory.user) in self._tried):
                 yield one
 
-    def _candidates(self, rule: Rule) -> Iterator[Target]:
+    def _candidates(self, rule: Rule, *, has_named: bool = True) -> Iterator[Target]:
         own, is_mysql = self.key, self._link.dialect.is_mysql
         real = self._owner.real_names.get(own.server, own.server).rpartition("/")[2]
         without_factory = []
@@ -259,7 +260,7 @@ class SqlUpstream:
                     yield Target(address, factory)
                 elif address.host:
                     without_factory.append(address)
-        if (place := rule.primary_address) is not None:
+        if has_named and (place := rule.primary_address) is not None:
             # A pooler may offer the primary only under another alias, which the rule then names.
             names = () if is_mysql else (one.partition("/")[2] for one in rule.servers)
             aliases = (name for name in names if name and set(name).isdisjoint("*?["))

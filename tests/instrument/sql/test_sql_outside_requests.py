@@ -318,6 +318,15 @@ elif __name__ == "__main__":
 """
 
 
+REPORT = """
+import os, psycopg
+from rendezvous_raft.tracking import checkpoints, starts
+checkpoints.ANSWER_S = starts.PATIENCE_S = 60.0
+with psycopg.connect(os.environ["URLS"].split()[1], autocommit=True) as replica:
+    print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(150)})
+"""
+
+
 def run_command(rig, directory, *words):
     urls, file = rig.servers.urls, directory / "rendezvous-rules.toml"
     rules = plan_rules(file, [parse_server(urls["eu"])], standalone=True, service="shop")
@@ -340,6 +349,14 @@ def test_generated_rules_pass_the_writes_of_a_command_to_all_that_it_starts(rig,
     done = run_command(rig, tmp_path, sys.executable, "command.py")
     ways = "pool", "executor", "thread", "fork", "spawn", "child"
     assert (done.stdout.splitlines(), done.stderr) == ([f"{way} 1" for way in ways], "")
+
+
+@using(["psycopg"])
+def test_generated_rules_keep_a_command_quiet_that_knows_only_the_replica(rig, tmp_path):
+    rig.sql(INSERT)
+    with rig.servers.replicating():
+        done = run_command(rig, tmp_path, sys.executable, "-c", REPORT)
+    assert (done.stdout, done.stderr) == ("{1}\n", "")
 
 
 @using(["psycopg"])
