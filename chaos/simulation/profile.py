@@ -120,6 +120,14 @@ class Profile:
         """Returns the time at which the faults end."""
         return self.duration_s - self.quiet_s
 
+    @property
+    def write_transit_s(self) -> float:
+        """Returns the longest time that a write at a follower spends on healthy links.
+
+        The write needs up to two round trips: to the leader and back, and from there to a majority.
+        """
+        return 4 * (self.delay_s + self.rtt_max_s / 2 + self.jitter_s + self.grid_s)
+
     def describe(self) -> str:
         """Returns all settings in one line."""
         return ", ".join(f"{part.name}={getattr(self, part.name)}" for part in fields(self))

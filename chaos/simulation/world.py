@@ -335,7 +335,7 @@ class World:
             if task.exception() is None:
                 accepted[host.name] = None
 
-        deadline_s = loop.time() + self.profile.quiet_s / 8
+        deadline_s = loop.time() + self.profile.write_transit_s + self.profile.quiet_s / 8
         host.run(lambda: engine.propose(command, deadline_s=deadline_s), done)
 
     def _compare(self) -> None:

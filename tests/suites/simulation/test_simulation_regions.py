@@ -11,7 +11,10 @@ from region_bugs import ReturningLeader, distant
 from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.failovers import IN_TIME, Failover, Trouble
 from chaos.simulation.judge import Judge
+from chaos.simulation.profile import Profile
+from chaos.simulation.world import World
 from rendezvous_raft.core.commands import WRITERS_VERSION, Barrier
+from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.replication.raft.turns import SLOW_DISK_S
 from rendezvous_raft.types import CommandId
 
@@ -149,6 +152,16 @@ def test_a_failover_takes_one_term_and_a_bounded_time(nodes, trouble, seeds):
 def test_the_simulations_that_find_planted_bugs_find_none_in_the_engine(kind, seeds):
     for seed in seeds:
         assert not kind(seed).run().violations, f"seed {seed}"
+
+
+@pytest.mark.slow
+def test_the_last_check_gives_a_write_the_time_that_the_links_need():
+    """Two round trips take 1.2 s here, which is longer than the pause between two attempts."""
+    timers = RaftTimers(0.6, 3.6, 7.2)
+    profile = Profile(nodes=5, timers=timers, delay_s=0.3, jitter_s=0.0, disk=FAST, clients=1)
+    report = World(1, profile=profile).run()
+    assert not report.violations
+    assert report.tallies["every node accepts writes after the faults"].evaluated
 
 
 def test_a_write_that_leaves_just_as_its_member_wins_enters_the_log_once():
