@@ -45,6 +45,8 @@ PROOF_S = 5.0
 """How long a proof holds while the standby receives more. Busy servers rarely show one position."""
 SHARED_S = 1.0
 """How long the requests of a process share a proof without asking the primary again."""
+RENEWAL_SHARE = 0.5
+"""For this last part of `PROOF_S`, a process asks the primary often, to find a common position."""
 POSITIONS_MAX = 256
 """Recent positions of a primary, which a distant standby reaches only later."""
 KEPT_S = (horizon.AGE_MS - horizon.STEP_MS) // 1_000
@@ -103,6 +105,12 @@ class Proof:
         """Returns whether the primary has recently stood at a position."""
         return any(one.lsn == lsn for one in list(self._recent))
 
+    def renew(self, standby: Position, now_s: float) -> None:
+        """Extends a proof if the standby stands where its primary has stood. It asks no server."""
+        last = self._accepted
+        if last is not None and last[:4] == standby[:4] and self.has_seen(standby.lsn):
+            self._accepted, self._until_s = standby, now_s + PROOF_S
+
     def has_other_source(self, standby: Position, primary: Position) -> bool:
         """Returns whether a standby for which `holds` has failed gets its log from elsewhere.
 
@@ -145,7 +153,9 @@ class Proof:
             is_recent = now_s < self._until_s and after.receiver == last.receiver
             # A standby that has received nothing since has no other primary either.
             self._accepted = after if is_recent or after.lsn == last.lsn else None
-            self.shared_s = SHARED_S if after.lsn == last.lsn else SHARED_S / 20
+            if after.lsn != last.lsn:
+                calm_s = self._until_s - RENEWAL_SHARE * PROOF_S - now_s
+                self.shared_s = min(max(calm_s, SHARED_S / 20), SHARED_S)
         return self._accepted is not None
 
 
@@ -164,6 +174,9 @@ class Replica(ABC):
     def is_promising(self, _: Proof, /) -> bool:
         """Returns whether a proof that has failed would probably succeed now."""
         return False
+
+    def renew(self, _: Proof, /) -> None:  # noqa: B027 - only PostgreSQL has positions
+        """Adds what the replica has just shown to a proof that holds."""
 
     @abstractmethod
     async def follows(
@@ -185,31 +198,47 @@ class Replica(ABC):
         """Returns a query for the newest marker that `follows` has found on the replica."""
         return f"SELECT '' FROM {self._table} WHERE branch_id = {literals([self._newest])}"
 
-    async def _compare_markers(
-        self, ask_primary: Ask, *, is_named: bool, written: Sequence[str]
-    ) -> Verdict:
-        """The second layer. It sends one query to each server."""
+    async def _read_markers(self, written: Sequence[str]) -> _Markers | None:
+        """Begins the second layer. None: the replica does not show its markers."""
         dialect, table = self._aside.dialect, self._table
         database = "''" if dialect.is_mysql else "current_database()::text"
         own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
         rows = await self._aside.ask(_MARKERS.format(table=table, database=database, own=own))
         if not (rows and all(map(is_plain, rows[0][1:]))):
-            return Verdict.UNKNOWN
+            return None
         name, origin, self._newest, arrived = rows[0]
         wanted = {origin, self._newest} - {""}
-        rows = await ask_primary(
-            f"{dialect.is_read_only}, {database}, (SELECT CONCAT(COUNT(*)) FROM {table}"
+        columns = (
+            f"{database}, (SELECT CONCAT(COUNT(*)) FROM {table}"
             f" WHERE branch_id IN ({literals(wanted or [''])}))"
         )
+        return _Markers(columns, (name, str(len(wanted))), bool(arrived))
+
+    async def _ask_as_primary(self, ask_primary: Ask, columns: str) -> Sequence[str]:
+        """Returns the values of these columns. Raises `Unrelated` unless a primary answers."""
+        rows = await ask_primary(f"{self._aside.dialect.is_read_only}, {columns}")
         if not rows:
             raise Unrelated("it does not show its markers")
         if rows[0][0] != "0":
             raise Unrelated(_NO_PRIMARY)
-        if tuple(rows[0][1:]) != (name, str(len(wanted))):
+        return rows[0][1:]
+
+
+class _Markers(NamedTuple):
+    """What the markers of a replica demand of its primary."""
+
+    columns: str
+    expected: tuple[str, str]
+    has_arrived: bool
+    """Whether the replica has a marker that this process has written on that server."""
+
+    def verdict(self, values: Sequence[str], *, is_named: bool) -> Verdict:
+        """Takes the primary's values of the `columns`. Raises `Unrelated`."""
+        if tuple(values) != self.expected:
             raise Unrelated(_OTHER_HISTORY)
         if is_named:
             return Verdict.FOLLOWS
-        return Verdict.FOLLOWS_UNLESS_RIVAL if arrived else Verdict.UNKNOWN
+        return Verdict.FOLLOWS_UNLESS_RIVAL if self.has_arrived else Verdict.UNKNOWN
 
 
 async def as_replica(aside: Aside, rule: Rule) -> Replica | None:
@@ -261,6 +290,10 @@ class _Standby(Replica):
     def is_promising(self, proof: Proof, /) -> bool:
         return self._position is not None and proof.has_seen(self._position.lsn)
 
+    def renew(self, proof: Proof, /) -> None:
+        if self._position is not None:
+            proof.renew(self._position, clock.monotonic())
+
     async def follows(
         self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
     ) -> Verdict:
@@ -274,7 +307,10 @@ class _Standby(Replica):
                 self.remedy = "The replica seems to receive its log from another server"
                 return Verdict.UNKNOWN
         proof.shared_s = SHARED_S
-        return await self._compare_markers(ask_primary, is_named=is_named, written=written)
+        if (markers := await self._read_markers(written)) is None:
+            return Verdict.UNKNOWN
+        values = await self._ask_as_primary(ask_primary, markers.columns)
+        return markers.verdict(values, is_named=is_named)
 
 
 class _MysqlReplica(Replica):
@@ -315,30 +351,27 @@ class _MysqlReplica(Replica):
     async def follows(
         self, ask_primary: Ask, proof: Proof, *, is_named: bool, written: Sequence[str] = ()
     ) -> Verdict:
-        primary = await _variables(ask_primary, _VARIABLES)
-        if not primary or _is_on(primary, "read_only", "innodb_read_only"):
-            raise Unrelated(_NO_PRIMARY)
-        is_source = self._has_source(primary)
+        markers = await self._read_markers(written)
+        state = _OF_MYSQL if "server_uuid" in self._variables else _OF_MARIADB
+        columns = f"{state}, {markers.columns}" if markers else state
+        server_id, uuid, gtids, *values = await self._ask_as_primary(ask_primary, columns)
+        is_source = self._has_source(server_id, uuid, _gtids(gtids))
         await self._check_filters()
         if not (is_source or _is_on(self._variables, "read_only", "innodb_read_only")):
             raise Unrelated("the replica takes writes. Set its `read_only`")
         # A copy may have kept the original's `server_id`, but the original lacks its new markers.
         proof.shared_s = SHARED_S
-        is_named |= is_source
-        verdict = await self._compare_markers(ask_primary, is_named=is_named, written=written)
+        verdict = markers.verdict(values, is_named=is_named) if markers else Verdict.UNKNOWN
         return Verdict.FOLLOWS if is_source else verdict
 
-    def _has_source(self, primary: dict[str, str]) -> bool:
+    def _has_source(self, server_id: str, uuid: str, written: dict[str, int]) -> bool:
         """The first layer. False: it decides nothing."""
-        server_id, uuid = primary["server_id"], primary.get("server_uuid")
         for row in self._sources:
-            if row[_SOURCE_ID] != server_id or uuid not in {None, row[_SOURCE_UUID]}:
+            if row[_SOURCE_ID] != server_id or (uuid and uuid != row[_SOURCE_UUID]):
                 raise Unrelated("the replica has another source. Let it follow the primary itself")
         applied = _applied(self._variables)
-        written = _gtids(listed := primary.get("gtid_executed" if uuid else "gtid_binlog_state"))
         from_there = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
-        is_whole = not self._sources and len(listed or "") < _VALUE_LENGTH_MAX
-        for one in applied if is_whole else from_there:
+        for one in from_there if self._sources else applied:
             if one != uuid and applied[one] > written.get(one, 0):
                 raise Unrelated(_OTHER_HISTORY)
         return bool(self._sources) or (self._is_running and 0 < len(from_there) == len(applied))
@@ -408,23 +441,26 @@ _OF_STANDBY = {
     "has_standbys": "true",
     "condition": "pg_is_in_recovery()",
 }
+# The views of these functions take longer to plan than the rest of the query takes to run.
 _OF_PRIMARY = {
     "receiver": "''",
     "timeline": "('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::int",
     "lsn": "pg_current_wal_flush_lsn()",
     "standbys": """(SELECT coalesce(string_agg((lsn - '0/0')::text, ' '), '') FROM (
-    SELECT flush_lsn FROM pg_catalog.pg_stat_replication UNION
-    SELECT restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical'
+    SELECT flush_lsn FROM pg_catalog.pg_stat_get_wal_senders() UNION ALL
+    SELECT restart_lsn FROM pg_catalog.pg_get_replication_slots() WHERE slot_type = 'physical'
   ) one (lsn))""",
     "time": "clock_timestamp()",
-    "has_standbys": "EXISTS (SELECT FROM pg_catalog.pg_stat_replication)",
+    "has_standbys": "EXISTS (SELECT FROM pg_catalog.pg_stat_get_wal_senders())",
     "condition": "NOT pg_is_in_recovery()",
 }
 
 _VARIABLES = (
     "SHOW GLOBAL VARIABLES WHERE Variable_name REGEXP '^(server_id|server_uuid|(innodb_)?read_only"
-    "|gtid_executed|gtid_slave_pos|gtid_binlog_state|replicate_.*_(db|table))$'"
+    "|gtid_executed|gtid_slave_pos|replicate_.*_(db|table))$'"
 )
+_OF_MYSQL = "CONCAT(@@server_id), @@server_uuid, @@global.gtid_executed"
+_OF_MARIADB = "CONCAT(@@server_id), '', @@global.gtid_binlog_state"
 _STATUS = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"  # only in MariaDB
 # The columns of SHOW REPLICA STATUS. Only Oracle's MySQL has the last one.
 _THREADS, _FILTERS, _SOURCE_ID, _SOURCE_UUID = slice(10, 12), slice(12, 18), 39, 40
@@ -436,8 +472,6 @@ _FILTER_NAMES = [
 ]
 _WILDCARDS = {"%": ".*", "_": "."}
 _SYSTEM_DATABASES = {"information_schema", "innodb_memcache", "mysql", "performance_schema", "sys"}
-_VALUE_LENGTH_MAX = 1_000
-"""SHOW VARIABLES cuts a longer value."""
 
 
 async def _position(ask: Ask, parts: dict[str, str]) -> Position | None:

@@ -71,7 +71,7 @@ QUEUE_S = 1.0
 """How long a read waits for a busy twin before it looks at its replica again."""
 QUEUE_PAUSE_S = 0.003
 TRANSACTION_S_MAX = 1.0
-"""Behind a pooler: how long further reads join a transaction, which keeps its locks."""
+"""How long further reads join the transaction of a twin, which keeps its locks."""
 NO_PROOF = "nothing shows that the replica follows it"
 NO_LOGIN = "The replica's user must be able to log in there"
 NO_ROUTE = (
@@ -240,15 +240,17 @@ class Move:
         assert self._settings is not None  # noqa: S101 - see `_examine`
         link, check = twin.link, self._settings.check_for(self._statement)
         # A commit would hide a local setting, and make the server compute all rows of a cursor.
-        if (check or streams) and not twin.has_transaction():
+        if (check or streams) and twin.transaction is None:
             await link.run(BEGIN)
-        before = check and await link.run(check)
+            self._note_transaction(twin)
+        if check and not (twin.checked and twin.checked[0] == check):
+            twin.checked = check, await link.run(check)
         try:
             result = await resolved(send(link))
         finally:
             if link.status() is Status.READY:
                 await self._link.adopt_diagnostics(link)
-        if check and before != await link.run(check):
+        if check and twin.checked != (check, await link.run(check)):
             raise Different("a function of the query changes a setting")
         return result
 
@@ -427,7 +429,7 @@ class Move:
         link, peer, until_s = self._link, self._tracked.peer, clock.monotonic() + QUEUE_S
         assert self._settings is not None  # noqa: S101 - see `_examine`
         kind = self._tracked.address, link.options(), self._settings.kind
-        state = self._state(is_pooled=address.server in self._owner.pooled)
+        state = self._state(in_transaction=address.server in self._owner.pooled)
         while not (
             twin := twins.take(address, kind, is_async=link.is_async, state=state, user=peer)
         ):
@@ -436,14 +438,14 @@ class Move:
                     visit.given_up_until_s = now_s + RENEWAL_S
                 return None
             await resolved((clock.sleep_async if link.is_async else time.sleep)(QUEUE_PAUSE_S))
-        twin.user = ref(peer)
+        twin.user, twin.request = ref(peer), ref(_request())
         return twin
 
-    def _state(self, *, is_pooled: bool) -> tuple[Hashable, ...]:
-        """Returns the `Twin.state` that the read needs."""
+    def _state(self, *, in_transaction: bool) -> tuple[Hashable, ...]:
+        """Returns the `Twin.state` or the `Twin.transaction` that the read needs."""
         settings, session = self._settings, _request()
         assert settings is not None  # noqa: S101 - see `_examine`
-        if is_pooled:  # The time of the transaction must not precede a write that it shows.
+        if in_transaction:  # The time of the transaction must not precede a write that it shows.
             block = session.fresh_block
             return settings, ref(session), session.changes, block and block.began_s
         # What code has set must not reach another request. It can be newer than the `setters`.
@@ -517,21 +519,31 @@ class Move:
         """Step 2. Sends nothing if the twin has the settings already."""
         settings, owner, link = self._settings, self._owner, twin.link
         assert settings is not None  # noqa: S101 - see `_examine`
-        state = self._state(is_pooled=twin.is_pooled)
-        if twin.state != state or not _TRANSACTION_TIMES.isdisjoint(self._statement.words):
+        state, tracked = self._state(in_transaction=twin.is_pooled), owner.tracked(link)
+        asks_time = not _TRANSACTION_TIMES.isdisjoint(self._statement.words)
+        if asks_time or twin.transaction != self._state(in_transaction=True):
             await twin.roll_back()
+        if twin.transaction is None:
+            tracked.state.observe(Status.IDLE)
         if twin.state != state:
             if isinstance(twin.state, tuple) and twin.state[0] != settings:
                 link.may_prepare = False
-            _aside(owner, link)  # notes the end of a transaction
             await settings.apply(twin)
-            twin.note_state(state)
+            twin.state = state
+            if twin.is_pooled:
+                self._note_transaction(twin)
         await self._link.equip(link)
-        owner.tracked(link).state.session_isolation = "read committed"
+        tracked.state.session_isolation = "read committed"
+
+    def _note_transaction(self, twin: Twin) -> None:
+        twin.note_transaction(self._state(in_transaction=True))
+        self._owner.tracked(twin.link).state.observe(Status.OPEN)  # drivers of MySQL do not say
 
     async def _prove(self, rule: Rule, twin: Twin, route: Route) -> bool:
         """Step 3. Sends nothing if the process has a recent proof for both servers."""
         if route.primary_of(self._identity) == twin.identity:
+            if self._replica is not None:
+                self._replica.renew(route.proof)
             return True
         if (replica := await self._ask_replica(rule)) is None:
             return False
@@ -560,11 +572,10 @@ class Move:
     async def _release(
         self, twin: Twin, route: Route, *, rolls_back: bool = False, is_wrapped: bool = False
     ) -> None:
-        """Gives a twin back. Behind a pooler, the request's next read may join its transaction."""
-        ends_s = min(twin.prepared_s + TRANSACTION_S_MAX, twin.retires_s)
-        rolls_back |= not twin.is_pooled or clock.monotonic() >= ends_s
+        """Gives a twin back. The request's next read may join its transaction."""
+        rolls_back |= clock.monotonic() >= min(twin.began_s + TRANSACTION_S_MAX, twin.retires_s)
         try:
-            if is_wrapped or (rolls_back and twin.has_transaction()):
+            if is_wrapped or (rolls_back and twin.transaction is not None):
                 with twin.within(ATTEMPT_S_MIN):
                     await (twin.link.end("ROLLBACK") if is_wrapped else twin.roll_back())
         except BaseException as error:

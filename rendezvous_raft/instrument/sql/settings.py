@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Collection, Hashable
 from dataclasses import dataclass
+from decimal import Decimal
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.instrument.sql.aside import Aside
@@ -78,13 +79,16 @@ class PostgresSettings:
         twin.note_backend(backend)
 
     async def apply(self, twin: Twin) -> None:
-        """Gives a twin without a transaction these settings, and makes it read-only."""
+        """Gives a twin without a transaction these settings, and makes it read-only.
+
+        Behind a pooler, it begins a transaction.
+        """
         if twin.is_pooled:
             await twin.link.run(f"{BEGIN}; RESET ALL")  # other clients may have left settings
         elif not twin.is_new:
             await twin.link.run("RESET ALL")
         values = twin.defaults | json.loads(bytes.fromhex(self.values))
-        values |= _BEHIND_POOLER if twin.is_pooled else _FOR_SESSION
+        values |= _IDLE_LIMIT if twin.is_pooled else _IDLE_LIMIT | _FOR_SESSION
         # The user may have the right to a setting that the role lacks. Names ignore their case.
         values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
         text = _text(json.dumps(values, ensure_ascii=False).encode().hex())
@@ -125,30 +129,46 @@ class MysqlSettings:
         return cls(_values(values), (account[0][0], *sorted(row[0] for row in grants)))
 
     async def admit(self, twin: Twin) -> None:
-        """See `PostgresSettings.admit`. It also applies the settings."""
-        run, (read_values, read_account, read_grants) = twin.link.run, _MYSQL_READ
-        ((_, used),) = await run("SHOW GLOBAL STATUS LIKE 'Threads_connected'")
-        await run("SET SESSION TRANSACTION READ ONLY")
-        there = _values(await run(read_values))
-        changes = [_assignment(*one) for one in self.values if one not in there]
-        if changes or not twin.link.has_autocommit():
+        """See `PostgresSettings.admit`. It also applies the settings.
+
+        It sets only the variables that have differed on this server, because a proxy may pin its
+        connection for any other one. The query that follows compares them all.
+        """
+        run, wanted, server = twin.link.run, dict(self.values), twin.address.server
+        is_mariadb = "max_statement_time" in wanted
+        query = _MYSQL_ADMISSION.format(
+            identify=twin.link.dialect.identify,
+            share=_share_max(twin),
+            schema="information_schema" if is_mariadb else "performance_schema",
+            values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
+        )
+        names = _differing.get(server, frozenset()) | _MYSQL_FOR_SESSION.keys()
+        while True:  # Each round adds a name. One variable can change another.
+            changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
-        if changes:
-            there = _values(await run(read_values))
-        crowded = _MYSQL_IS_CROWDED.format(used=int(used), share=_share_max(twin))
-        query = f"{twin.link.dialect.identify}, ({crowded}), ({read_account})"
-        ((backend, twin.identity, is_crowded, account),) = await run(query)
+            ((backend, twin.identity, is_crowded, account, *shown),) = await run(query)
+            there = (one.partition("=") for one in shown)
+            differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
+            if differing <= names:
+                break
+            if len(_differing) >= _SERVERS_MAX:
+                _differing.clear()
+            names = _differing[server] = names | differing
         twin.note_backend(backend)
         if is_crowded == "1":
             raise Different(_IS_CROWDED)
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
             raise Misfit(_OTHER_USER)
-        rights = account, *sorted(row[0] for row in await run(read_grants))
-        if rights != self.rights or not set(self.values) <= set(there):
+        if not twin.identity:  # also if a proxy has let a replica answer for the settings
+            raise Different("it is no primary")
+        rights = account, *sorted(row[0] for row in await run(_MYSQL_GRANTS))
+        if differing or rights != self.rights:
             raise Different("the user has other grants, roles or settings there. Make them equal")
 
     async def apply(self, twin: Twin) -> None:
-        """Does nothing, because all twins of one `kind` have the same settings."""
+        """See `PostgresSettings.apply`. All twins of one `kind` have the same settings already."""
+        if twin.is_pooled:  # A proxy keeps one server for a transaction, so one look serves it.
+            await twin.link.run("BEGIN")
 
     def check_for(self, _: Statement) -> str:
         """See `PostgresSettings.check_for`."""
@@ -175,7 +195,7 @@ _FOR_SESSION = {
     "default_transaction_read_only": "on",
     "default_transaction_isolation": "read committed",
 }
-_BEHIND_POOLER = {"idle_in_transaction_session_timeout": "2s"}
+_IDLE_LIMIT = {"idle_in_transaction_session_timeout": "2s"}
 """Ends the transaction of a process that is frozen, or whose other threads cannot run."""
 _APPLY = """SELECT pg_backend_pid()::text, count(set_config(key, value, {is_local}))::text
 FROM json_each_text({values}::json) WHERE value IS DISTINCT FROM current_setting(key, true)"""
@@ -260,18 +280,33 @@ _MYSQL_SETTINGS = (
     "|time_zone"
 )
 """The variables that change the result of a query, or limit it."""
-_MYSQL_READ = (
-    f"SHOW SESSION VARIABLES WHERE Variable_name REGEXP '^({_MYSQL_SETTINGS})$'",
-    """SELECT CONCAT_WS(' ', CURRENT_USER(), DATABASE(),
-    IF(@@time_zone = 'SYSTEM', @@system_time_zone, '')) LIMIT 1""",
-    "SHOW GRANTS",
+_MYSQL_FOR_SESSION = {
+    f"{prefix}_{name}": value
+    for prefix in ("tx", "transaction")
+    for name, value in (("read_only", "1"), ("isolation", "READ-COMMITTED"))
+}
+"""What every twin gets. A server knows the old names, the new ones, or both."""
+_MYSQL_ACCOUNT = (
+    "CONCAT_WS(' ', CURRENT_USER(), DATABASE(), IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''))"
 )
-_MYSQL_IS_CROWDED = """
-SELECT IF({used} > {share} * @@max_connections OR @@max_user_connections > 0
-  AND COUNT(*) > {share} * @@max_user_connections, '1', '0')
-FROM information_schema.processlist WHERE user = SUBSTRING_INDEX(USER(), '@', 1)"""
+_MYSQL_GRANTS = "SHOW GRANTS"
+_MYSQL_NAMES = "|".join([_MYSQL_SETTINGS, *_MYSQL_FOR_SESSION])
+_MYSQL_READ = (
+    f"SHOW SESSION VARIABLES WHERE Variable_name REGEXP '^({_MYSQL_NAMES})$'",
+    f"SELECT {_MYSQL_ACCOUNT} LIMIT 1",
+    _MYSQL_GRANTS,
+)
+_MYSQL_ADMISSION = f"""{{identify}}, IF(
+  (SELECT variable_value + 0 FROM {{schema}}.global_status
+    WHERE variable_name = 'Threads_connected') > {{share}} * @@max_connections
+  OR @@max_user_connections > 0 AND (SELECT COUNT(*) FROM information_schema.processlist
+    WHERE user = SUBSTRING_INDEX(USER(), '@', 1)) > {{share}} * @@max_user_connections, '1', '0'),
+  {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"""
 _is_number = re.compile(r"\d+(\.\d+)?").fullmatch
+_SERVERS_MAX = 1_000
 
+_differing: dict[str, frozenset[str]] = {}
+"""By `Address.server`, the variables of MySQL in which a new twin has differed from its reader."""
 _schemas: WeakKeyDictionary[Catalog, tuple[set[str], frozenset[str]]] = WeakKeyDictionary()
 
 
@@ -288,10 +323,19 @@ async def _read_schema(aside: Aside) -> tuple[set[str], frozenset[str]]:
 
 
 def _values(rows: Rows | None) -> tuple[tuple[str, str], ...]:
-    # `sql_select_limit` can cut the list before its last name.
-    if not rows or all(row[0] != "time_zone" for row in rows):
+    values = {name: _MYSQL_FOR_SESSION.get(name, value) for name, value in rows or ()}
+    if "tx_read_only" in values:  # The primary may be older, and lack the new names.
+        values = {name: values[name] for name in values if not name.startswith("transaction_")}
+    # `sql_select_limit` can cut the list before its last names.
+    if "time_zone" not in values or len(values.keys() & _MYSQL_FOR_SESSION.keys()) != 2:
         raise Different(_NOT_SHOWN)
-    return tuple(sorted((name, value) for name, value in rows))
+    return tuple(sorted(values.items()))
+
+
+def _plain(value: str) -> Decimal | str:
+    """Returns a variable of MySQL in one form, whether SHOW or an expression has given it."""
+    value = {"ON": "1", "OFF": "0"}.get(value, value)
+    return Decimal(value) if _is_number(value) else value
 
 
 def _share_max(twin: Twin) -> float:

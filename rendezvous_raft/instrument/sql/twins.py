@@ -25,6 +25,8 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
+from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.link import Address, Link, Reopen, Status
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
@@ -44,11 +46,11 @@ primary as much as ten requests."""
 LIFE_S = 60.0
 """How long a twin serves, and so relies on the configuration and grants that it has found."""
 RESERVED_S = 0.5
-"""How long an idle twin waits for its last user, before it gets the settings of another."""
+"""How long an idle twin waits for a request that is still running, before it serves another."""
 LINGER_S = 0.025
 """How long an idle twin keeps its transaction, and so a connection of a pooler."""
 LONG_LINGER_S = 0.25
-"""The same for a request whose reads have turned out to be further apart."""
+"""The same without a pooler, or for a request whose reads have turned out to be further apart."""
 WATCH_S = 0.1
 """By how much a twin can exceed a time limit."""
 
@@ -76,12 +78,21 @@ class Twin:
     """What its last user has prepared it for. None: nothing."""
     user: Callable[[], object] = lambda: None
     """A weak reference to that user."""
-    prepared_s: float = 0.0
+    request: Callable[[], Session | None] = lambda: None
+    """A weak reference to the request of that user."""
+    transaction: Hashable = field(default=None, repr=False)
+    """What reads must have in common to share its open transaction. None: it has none."""
+    began_s: float = 0.0
+    """When that transaction began."""
+    checked: tuple[str, Rows] | None = field(default=None, repr=False)
+    """A query of its settings, and what that query returns in this transaction."""
     linger_s: float = LINGER_S
     lapsed: Hashable = field(default=None, repr=False)
     """The `state` that it has lost by being idle."""
     defaults: dict[str, str | None] = field(default_factory=dict)
     """The settings that undo the configuration of its server."""
+    statements: dict[str, str] = field(default_factory=dict, repr=False)
+    """The names of the statements that we have prepared on it, by their text."""
     identity: str = ""
     """See `Witness.identity`."""
     backend: int = 0
@@ -131,19 +142,16 @@ class Twin:
         self.is_pooled |= self.link.backend() != int(backend)
         self.backend = 0 if self.is_pooled else int(backend)
 
-    def note_state(self, state: Hashable) -> None:
-        """Notes what it has just been prepared for."""
-        self.state, self.prepared_s = state, clock.monotonic()
-        self.linger_s = LONG_LINGER_S if state == self.lapsed else LINGER_S
-
-    def has_transaction(self) -> bool:
-        """Returns whether the driver knows of one."""
-        return self.link.status() in {Status.OPEN, Status.FAILED}
+    def note_transaction(self, transaction: Hashable) -> None:
+        """Notes that a statement has begun a transaction."""
+        self.transaction, self.began_s, self.checked = transaction, clock.monotonic(), None
+        is_brief = self.is_pooled and self.state != self.lapsed
+        self.linger_s = LINGER_S if is_brief else LONG_LINGER_S
 
     async def roll_back(self) -> None:
-        """Ends its transaction. Behind a pooler, its settings end too."""
-        if self.has_transaction():
-            self.state = None if self.is_pooled else self.state
+        """Ends its transaction, if it has one. Behind a pooler, its settings end too."""
+        if self.transaction is not None:
+            self.transaction, self.state = None, None if self.is_pooled else self.state
             await self.link.run("ROLLBACK")
 
     @contextmanager
@@ -242,7 +250,8 @@ class Twins:
         def is_reserved(one: Twin) -> bool:
             last = one.lapsed if one.state is None else one.state
             is_of_other = last not in (None, state) and one.user() not in (None, user)
-            return is_of_other and now_s < (one.idle_since_s or 0.0) + RESERVED_S
+            is_needed = (request := one.request()) is not None and not request.has_ended
+            return is_of_other and is_needed and now_s < (one.idle_since_s or 0.0) + RESERVED_S
 
         def rank(one: Twin) -> tuple[bool, bool, bool]:
             return is_reserved(one), one.state != state, one.user() is not user
@@ -273,7 +282,7 @@ class Twins:
     def give_back(self, twin: Twin) -> None:
         """Keeps a twin for the next read, if it is fit for one."""
         now_s, status = clock.monotonic(), twin.link.status()
-        lingers = twin.is_pooled and status is Status.OPEN
+        lingers = twin.transaction is not None and status in {Status.OPEN, Status.READY}
         is_fit = lingers or (status in {Status.IDLE, Status.READY} and now_s < twin.retires_s)
         if twin.has_expired or not is_fit:
             self.discard(twin)

@@ -8,6 +8,7 @@ from rendezvous_raft import InvalidArgument
 from rendezvous_raft.instrument.sql import SqlRule
 from rendezvous_raft.instrument.sql.following import (
     PROOF_S,
+    SHARED_S,
     Position,
     Proof,
     Unrelated,
@@ -62,6 +63,32 @@ def test_a_proof_lasts_briefly_or_while_the_standby_receives_nothing(standby, no
     proof = Proof()
     assert proof.holds(at(40), at(50), at(60), 0)
     assert proof.holds(standby, at(90), standby, now_s) is holds
+
+
+def test_the_primary_is_asked_often_only_when_a_proof_is_running_out():
+    proof, pauses = Proof(), []
+    assert proof.holds(at(40), at(50), at(60), 0)
+    for now_s in (1, PROOF_S - 1):
+        assert proof.holds(at(61 + now_s), at(90), at(61 + now_s), now_s)
+        pauses.append(proof.shared_s)
+    assert pauses == [SHARED_S, SHARED_S / 20]
+
+
+@pytest.mark.parametrize(
+    ("standby", "holds"),
+    [
+        (at(90), True),
+        (at(91), False),
+        (at(90, receiver="other"), False),
+        (at(90, timeline=2), False),
+    ],
+)
+def test_a_standby_at_a_known_position_renews_the_proof(standby, holds):
+    proof = Proof()
+    assert proof.holds(at(40), at(50), at(60), 0)
+    assert proof.holds(at(70), at(90), at(70), 1)
+    proof.renew(standby, 2)
+    assert proof.holds(at(95), at(99), at(95), PROOF_S + 1) is holds
 
 
 @pytest.mark.parametrize(

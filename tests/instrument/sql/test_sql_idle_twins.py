@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.sql import twins
 from rendezvous_raft.instrument.sql.link import Status
 
@@ -34,3 +35,20 @@ def test_the_idle_time_grows_with_the_need(monkeypatch, reads_at_s, opened_at_s,
 
     assert opened == opened_at_s
     assert open_at_s[-1] + 1 == closed_at_s
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_twin_waits_for_its_request_only_while_that_runs(monkeypatch, has_ended):
+    pool, request = twins.Twins(), new_request()
+    monkeypatch.setattr(twins, "clock", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(pool, "_repeat", lambda *_: None)
+    twin = pool.take("db:5432", None, is_async=False)
+    twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
+    twin.state, twin.user, twin.request = "first", lambda: "one reader", lambda: request
+    pool.give_back(twin)
+    if has_ended:
+        request.end()
+
+    taken = pool.take("db:5432", None, is_async=False, state="second", user="another reader")
+
+    assert (taken is twin) is has_ended

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import django
 import psycopg
+import pymysql
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
@@ -24,6 +25,7 @@ from rendezvous_raft.instrument.sql import following, moved_cursor, primary, pro
 from rendezvous_raft.instrument.sql import settings as twin_settings
 from rendezvous_raft.instrument.sql.adapters import django as django_adapter
 from rendezvous_raft.tracking import reads as tracking_reads
+from rendezvous_raft.tracking.flavors import run_now
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -160,7 +162,7 @@ def timeless(monkeypatch):
     monkeypatch.setattr(primary, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(twins, "RESERVED_S", 240.0)
     monkeypatch.setattr(twins.twins, "_repeat", lambda *_: None)
-    monkeypatch.setattr(twin_settings, "_BEHIND_POOLER", {})
+    monkeypatch.setattr(twin_settings, "_IDLE_LIMIT", {})
 
 
 def as_if_pooled(monkeypatch):
@@ -178,7 +180,10 @@ def note_questions(monkeypatch):
 
 @pytest.mark.parametrize(
     ("rig", "is_pooled"),
-    [*((one, False) for one in (DJANGO, *ENGINES)), (DJANGO, True), ("postgresql+psycopg2", True)],
+    [
+        *((one, False) for one in (DJANGO, *ENGINES)),
+        *((one, True) for one in (DJANGO, "postgresql+psycopg2", "mysql+pymysql")),
+    ],
     indirect=["rig"],
 )
 def test_a_request_moves_once(rig, application, timeless, monkeypatch, is_pooled):
@@ -200,8 +205,101 @@ def test_a_request_moves_once(rig, application, timeless, monkeypatch, is_pooled
     added_round_trips(10)
     (few, looks), (many, more_looks) = added_round_trips(2), added_round_trips(30)
     # This database of PostgreSQL has a function that sets, so each request resets the twin.
-    assert many == few == (4 if is_pooled else 0 if is_mysql else 2)
+    assert many == few == ((3 if is_mysql else 4) if is_pooled else 0 if is_mysql else 2)
     assert more_looks <= looks
+
+
+@using(["mysql+pymysql"])
+def test_a_request_that_needs_a_new_connection_to_mysql_adds_five_statements(
+    rig, application, timeless, monkeypatch
+):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
+    plain = {"ssl_disabled": True}
+    writer, reader = (app.add(url, options=plain) for url in (proxy.url, rig.servers.urls["us"]))
+    monkeypatch.setattr(following, "SHARED_S", 0.0)
+    reader("SET time_zone = '+09:00', max_join_size = 1000000, sql_big_selects = 1")
+    for _ in range(2):  # The first request finds out which settings differ.
+        twins.twins.close_idle()
+        with request() as counts:
+            writer(BUMP), sent.clear()
+            assert reader(READ, is_bare=True)[0] != ROWS
+        assert counts == {"moved": 1}
+    queries = [one[5:].decode() for one in sent if one[3:5] == b"\0\3"]  # COM_QUERY
+    of_driver = "SET NAMES", "SET AUTOCOMMIT"
+    assert len([one for one in queries if not one.startswith((READ, *of_driver))]) <= 5, queries
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+@using(["mysql+pymysql"])
+def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
+    rig, application, timeless, monkeypatch, is_pooled
+):
+    writer, reader = map(application().add, rig.servers.urls.values())
+    if is_pooled:
+        as_if_pooled(monkeypatch)
+    with request() as counts:
+        writer(BUMP)
+        assert reader(READ)[0] == [(1, 1)]
+        rig.servers.unseen(BUMP)
+        assert reader(READ)[0] == [(1, 2)]
+    assert counts == {"moved": 2}
+    (twin,) = twins.twins._all
+    with pytest.raises(pymysql.Error, match="READ ONLY"):
+        run_now(twin.link.run(BUMP))
+
+
+@using(["mysql+pymysql"])
+def test_an_idle_twin_of_mysql_keeps_no_lock_behind_a_proxy(rig, application, monkeypatch):
+    as_if_pooled(monkeypatch)
+    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
+    writer, reader = map(application().add, rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP), reader(READ)
+        rig.sql("LOCK TABLE items WRITE", "UNLOCK TABLES")
+        assert reader(READ)[0] == [(1, 1)]
+    assert counts == {"moved": 2}
+
+
+@pytest.mark.parametrize(
+    ("text", "streams", "checks"),
+    [(READ, True, 0), ("SELECT n FROM items WHERE n > 0 OR enter('red') = ''", False, 1)],
+    ids=["streams", "may change a setting"],
+)
+@using([DJANGO])
+def test_queries_that_need_a_transaction_share_one(
+    rig, application, timeless, text, streams, checks
+):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
+    writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"])
+
+    def added_statements(reads):
+        with request() as counts:
+            writer(BUMP), sent.clear()
+            for _ in range(reads):
+                assert reader(text, streams=streams)[0] != ROWS
+        assert counts == {"moved": reads}
+        return sum(not (b"FROM items" in one or b"_django_curs_" in one) for one in sent)
+
+    added_statements(1)
+    # ROLLBACK for the last request, RESET, the settings and BEGIN. The process has the marker.
+    assert added_statements(2) == 4 + checks * (1 + 2)
+    assert added_statements(20) == 4 + checks * (1 + 20)
+
+
+@using([DJANGO])
+def test_a_stream_keeps_no_lock_and_no_old_time(rig, application, monkeypatch):
+    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
+    monkeypatch.setattr(twin_settings, "_IDLE_LIMIT", {})
+    rig.sql("CREATE VIEW timed AS SELECT now() AS at FROM items")
+    rig.callback(rig.sql, "DROP VIEW timed")
+    rig.servers.replicate()
+    writer, reader = map(application().add, rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP), reader(READ, streams=True)
+        ((written_at,),) = writer(f"{BUMP} RETURNING now()")[0]
+        assert reader("SELECT at FROM timed", streams=True)[0][0][0] > written_at
+        rig.sql("BEGIN; LOCK TABLE items; COMMIT")
+    assert counts == {"moved": 2}
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])
@@ -558,6 +656,20 @@ def test_a_read_leaves_the_last_connections_to_the_application(rig, application,
     with rig.servers.paused(), request() as counts:
         app.add(rig.servers.urls["eu"])(BUMP)
         assert app.add(rig.servers.urls["us"], user="reports")(READ)[0] == ROWS
+    assert counts == {"guessed": 1}
+    assert "few of its connections are left" in caplog.text
+
+
+@using(["mysql+pymysql"])
+def test_a_read_leaves_the_last_connections_of_mysql_to_the_application(
+    rig, application, caplog, monkeypatch
+):
+    ((limit,),) = rig.sql("SELECT @@max_connections")
+    monkeypatch.setattr(twin_settings, "CONNECTIONS_SHARE_MAX", 2 / limit)
+    writer, reader = map(application().add, rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP)
+        assert reader(READ)[0] == ROWS
     assert counts == {"guessed": 1}
     assert "few of its connections are left" in caplog.text
 
