@@ -108,6 +108,8 @@ class Link(ABC):
     """False: the call only prepares a query, and a later call is the read that counts."""
     has_own_errors = True
     """Whether `run` raises errors of the classes that the application expects."""
+    runs_prepared = False
+    """Whether `run` returns the rows of an EXECUTE."""
     may_prepare = False
     """Whether a twin may keep prepared statements: it has no pooler, and its first settings."""
     prepared: tuple[object, Any] | None = None

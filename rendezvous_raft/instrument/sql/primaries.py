@@ -43,6 +43,8 @@ class Primaries:
     """By replica and service: where checkpoints go, and until when."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """Each `Witness.identity` of MySQL that follows no other server."""
+    has_named_primary: dict[tuple[Address, str], tuple[bool, float]] = field(default_factory=dict)
+    """By replica and service: whether its primary in `pairs` takes writes, and until when."""
     with_replicas: set[str] = field(default_factory=set)
     """The poolers that have led to a replica."""
     abandoned: set[str] = field(default_factory=set)

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
@@ -54,11 +55,14 @@ from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking import checkpoints
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Witness
 
 CHOICE_S = 5.0
 """How long a process relies on its choice of a primary, and on a primary following nobody."""
+SILENT_S = 60.0
+"""How long reads of a promoted replica do not ask its former primary again, if that is silent."""
 LOCK_S_MAX = 3_600
 """The longest wait of a checkpoint for a lock. Servers refuse very large limits."""
 NAME_MS = 60_000
@@ -83,10 +87,13 @@ _POSITION = (
     " encode(timestamptz_send(pg_postmaster_start_time()), 'hex')"
 )
 """Much cheaper to plan. It only tells whether the last checkpoint still serves."""
+_PREPARED = "rendezvous_checkpoint"
 # Both return a row for each statement on the markers that is stuck.
 _STUCK_IN_POSTGRES = f"""SELECT pid::text
 FROM pg_catalog.pg_stat_activity WHERE datname = current_database() AND state = 'active'
-  AND query ~ '^(COPY .)?(INSERT INTO [^ ]*|SELECT branch_id FROM [^ ]*|WITH.ids .*){MARKER_TABLE} '
+  AND (query ~
+    '^(COPY .)?(INSERT INTO [^ ]*|SELECT branch_id FROM [^ ]*|WITH.ids .*){MARKER_TABLE} '
+    OR query ~ '^(PREPARE|EXECUTE) {_PREPARED}')
   AND wait_event IS DISTINCT FROM 'SyncRep' AND query_start < now() - interval '{{seconds}} s'"""
 _STUCK_IN_MYSQL = f"""SELECT CONCAT(id)
 FROM information_schema.processlist WHERE db <=> DATABASE() AND time >= ROUND({{seconds}})
@@ -95,6 +102,11 @@ FROM information_schema.processlist WHERE db <=> DATABASE() AND time >= ROUND({{
 ResultT = TypeVar("ResultT")
 _Step = Callable[[Twin, Aside], Awaitable[ResultT]]
 _NO_DATABASE = {1044, 1049, "3D000"}
+_is_bad_login = re.compile(r"authentication failed|Access denied for user .*using password").search
+_OLD_LOGIN = (
+    "Without Django or SQLAlchemy, Rendezvous repeats the application's last login to that server,"
+    " whose token may have expired. Let the pool renew its connections sooner than tokens expire"
+)
 _log = Logger(__name__)
 
 
@@ -121,10 +133,46 @@ class SqlUpstream:
 
     async def is_primary(self, rule: Rule) -> bool:
         """See `Upstream.is_primary`."""
-        is_primary = await self._follows_nobody(rule)
-        if is_primary and is_named_as_replica(rule, self.key):
+        if not await self._follows_nobody(rule):
+            return False
+        if is_named_as_replica(rule, self.key) and not self._tracked.peer.witness.is_primary:
+            if await self._has_named_primary(rule):
+                return False
             _warn_of_promotion(self.key.server)
-        return is_primary
+        return True
+
+    async def _has_named_primary(self, rule: Rule) -> bool:
+        """Returns whether the primary that `pairs` names is another server, and takes writes.
+
+        The reader's server then needs that primary's checkpoint. A replica that only hides its
+        role will show the checkpoint. A promoted one will not, so its reads get counted.
+        """
+
+        async def is_other_primary(twin: Twin, aside: Aside) -> bool:
+            await _check_takes_writes(rule, twin, aside)
+            return twin.identity != self._tracked.peer.witness.identity
+
+        known, key, now_s = (
+            self._known.has_named_primary,
+            (self.key, rule.service),
+            clock.monotonic(),
+        )
+        answer, until_s = known.get(key, (False, 0.0))
+        if now_s < until_s:
+            return answer
+        if until_s:  # Other reads keep the last answer meanwhile.
+            known[key] = answer, now_s + SILENT_S
+        answer, self._timeout_s, lasts_s = False, checkpoints.ANSWER_S, CHOICE_S
+        for target in self._untried(self._candidates(rule)):
+            if not answer and is_named(rule, primary=target.address, replica=self.key):
+                try:
+                    answer = await self._on(target, is_other_primary)
+                except NoCheckpoint as error:
+                    if error.is_silent:
+                        lasts_s = SILENT_S
+                        break
+        known[key] = answer, clock.monotonic() + lasts_s
+        return answer
 
     async def _follows_nobody(self, rule: Rule) -> bool:
         aside, witness, known = self._aside, self._tracked.peer.witness, self._known
@@ -202,7 +250,7 @@ class SqlUpstream:
         # MySQL lets an administrator write to a server that has just become a replica.
         if aside.dialect.is_mysql:
             await _check_takes_writes(rule, twin, aside)
-        branch_id = await _write(rule, twin.link, aside)
+        branch_id = await _write(rule, twin, aside)
         self._known.note_marker(twin.identity, rule.service, branch_id)
         return branch_id
 
@@ -340,6 +388,8 @@ class SqlUpstream:
                 _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
             )
             cause = "it has not answered in time" if is_silent else str(error).partition("\n")[0]
+            if twin.is_new and isinstance(factory, RepeatedCall) and _is_bad_login(cause):
+                cause += f". {_OLD_LOGIN}"
             raise kind(f"{address.server}: {cause}", is_silent=is_silent) from None
         except BaseException:
             twins.discard(twin)
@@ -374,8 +424,8 @@ _DOUBTFUL, _POSSIBLE, _PROVEN = range(3)
 @lru_cache(maxsize=1_000)
 def _warn_of_promotion(server: str) -> None:
     _log.warning(
-        "`pairs` names %s as a replica, but it is a primary, so fresh reads there take no"
-        " checkpoint. They miss what its former primary still commits. After a failover, correct"
+        "`pairs` names %s as a replica, but it is a primary, and its former primary takes no writes"
+        " from this process. So fresh reads there take no checkpoint. After a failover, correct"
         " `pairs`",
         server,
     )
@@ -414,13 +464,13 @@ async def _takes_writes(aside: Aside) -> bool:
     return bool(rows and rows[0][0] == "0")
 
 
-async def _write(rule: Rule, link: Link, aside: Aside) -> str:
+async def _write(rule: Rule, twin: Twin, aside: Aside) -> str:
     """Commits a checkpoint, and lets it pay for the deletion of old markers."""
-    dialect, facts = link.dialect, await aside.facts()
+    link, dialect, facts = twin.link, aside.dialect, await aside.facts()
     schema, prefix = facts.schema(rule), branch_prefix(rule.service)
     await notes.origin_of_write(aside, rule)  # keeps the clock clear of the horizon
     if not dialect.is_mysql and facts.may_mark and facts.isolation == "read committed":
-        branch_id = await _write_shared(rule, link, aside)
+        branch_id = await _write_shared(rule, twin, aside)
     else:
         branch_id = prefix + facts.clock.ulid()
         async with _writing(link):
@@ -431,9 +481,9 @@ async def _write(rule: Rule, link: Link, aside: Aside) -> str:
     return branch_id
 
 
-async def _write_shared(rule: Rule, link: Link, aside: Aside) -> str:
+async def _write_shared(rule: Rule, twin: Twin, aside: Aside) -> str:
     """Returns a checkpoint of PostgreSQL, which is new only if something else has committed."""
-    facts, known = await aside.facts(), aside.catalog.checkpoints
+    link, facts, known = twin.link, await aside.facts(), aside.catalog.checkpoints
     time_ms = (facts.clock.now_ms() // NAME_MS + 1) * NAME_MS
     head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
     last, new_count = known.get((schema, rule.service), ("", 0))
@@ -445,9 +495,19 @@ async def _write_shared(rule: Rule, link: Link, aside: Aside) -> str:
             known[schema, rule.service] = last, 0
             return last
     query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
-    ((branch_id, _),) = await link.run(query)
+    ((branch_id, _),) = await link.run(_planned_once(twin, query))
     known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
     return branch_id
+
+
+def _planned_once(twin: Twin, query: str) -> str:
+    """Returns what runs a query as a prepared statement. A plan costs twice as much as a run."""
+    if twin.is_pooled or not twin.link.runs_prepared:
+        return query
+    if query in twin.statements:
+        return f"EXECUTE {twin.statements[query]}"
+    name = twin.statements[query] = f"{_PREPARED}_{len(twin.statements)}"
+    return f"PREPARE {name} AS {query}; EXECUTE {name}"  # After an error, the twin is closed.
 
 
 @asynccontextmanager

@@ -37,7 +37,7 @@ from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.outside import OutsideInstrumentor
-from rendezvous_raft.instrument.sql import instrumentors, primary
+from rendezvous_raft.instrument.sql import following, instrumentors, primary, twins, upstream
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import checkpoints
@@ -211,6 +211,47 @@ def test_a_replica_that_takes_writes_is_no_primary(rig):
     assert not rig.servers.markers("us")
 
 
+@using(["pymysql"])
+def test_a_named_replica_that_takes_writes_and_hides_its_role_is_no_primary(
+    rig, costs, monkeypatch
+):
+    monkeypatch.setattr(following, "_STATUS", "SHOW STATUS LIKE 'nothing'")  # as Oracle's MySQL
+    rig.sql("SET GLOBAL read_only = 0", region="us")
+    rig.callback(rig.sql, "SET GLOBAL read_only = 1", region="us")
+    rig.instrument(standalone=True, fresh=True, pairs=[rig.servers.pair])
+    _unused, reader = rig.connect(), rig.connect("us")
+    rig.servers.unseen(INSERT)
+    with request():
+        assert is_held(reader)
+        assert not rig.servers.markers("us")
+        rig.servers.replicate()
+        assert reader.execute(READ) == ROWS
+    assert (costs.counted, costs.warnings) == ({}, [])
+
+
+@using(["psycopg", long("pymysql")])
+def test_reads_of_a_promoted_replica_are_counted_while_its_primary_takes_writes(
+    rig, tmp_path, costs, monkeypatch
+):
+    monkeypatch.setattr(upstream, "CHOICE_S", 0.0)
+    servers = Servers(rig, tmp_path, rig.servers.kind)
+    servers.replicate()
+    promotion = ["STOP REPLICA", "RESET REPLICA ALL", "SET GLOBAL read_only = 0"]
+    servers.sql(*promotion if servers.is_mysql else ["SELECT pg_promote()"], region="us")
+    rule = generated() | {"timeout": 0.05, "pairs": [servers.pair]}
+    rig.instrument(standalone=True, fresh=True, **rule)
+    _unused, reader = (rig.connect(url=one) for one in servers.urls.values())
+    servers.unseen(INSERT)
+    for _ in range(2):
+        with request():
+            assert reader.execute(READ) == []
+    assert costs.counted == {"timeout": 2}
+    servers.kill("eu")
+    with request():
+        assert reader.execute(READ) == []
+    assert costs.counted == {"timeout": 2}, "after a failover, the server is the primary"
+
+
 @using(["postgresql+psycopg"])
 def test_a_logical_subscriber_is_a_replica_whose_reads_never_move(rig, subscriber, costs):
     pair = [rig.servers.pair[0], address_of(subscriber.url)]
@@ -274,12 +315,33 @@ def test_a_process_asks_a_quiet_primary_only_for_its_position(rig):
     def inserts():
         sent.clear()
         read(READ)
-        return any(b"WITH ids" in one for one in sent)
+        return any(b"WITH ids" in one or b"EXECUTE" in one for one in sent)
 
     with rig.servers.replicating():
         assert not all(inserts() for _ in range(8))
         early.end("commit")
         assert inserts()
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+@using(["psycopg", "psycopg_async", "psycopg2"])
+def test_the_primary_plans_checkpoints_once_unless_it_has_a_pooler(rig, monkeypatch, is_pooled):
+    proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := []))
+    monkeypatch.setattr(upstream, "NAME_MS", 2**42)
+    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
+    monkeypatch.setattr(twins, "LIFE_S", 300.0)
+    if is_pooled:  # a stand-in: the handshake has another id
+        real = twins.Twin.note_backend
+        monkeypatch.setattr(twins.Twin, "note_backend", lambda twin, _: real(twin, "0"))
+    rig.instrument(standalone=True, servers=rig.servers.pair[1:], primary=address_of(proxy.url))
+    reader = rig.connect("us")
+    for number in range(3):
+        rig.servers.unseen(f"INSERT INTO items VALUES ({number}, 0)")
+        with fresh():
+            assert is_held(reader)
+    assert len(rig.servers.markers()) == 3
+    assert sum(b"WITH ids" in one for one in sent) == (3 if is_pooled else 1)
+    assert any(b"PREPARE" in one for one in sent) is not is_pooled
 
 
 @using(BOTH)

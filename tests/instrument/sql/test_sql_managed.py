@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from functools import partial
+from importlib import import_module
 from itertools import count
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -15,7 +16,7 @@ import pytest
 import sqlalchemy
 from django.db.backends.postgresql.base import DatabaseWrapper
 from sql_applications import DJANGO, ORIGIN, Application, copy_of, request
-from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, long, mysql_options, using
+from sql_rig import BOTH, BUMP, INSERT, MYSQL, READ, ROWS, Proxy, long, mysql_options, using
 from sqlalchemy.ext.asyncio import create_async_engine
 from support.waiting import until_sync
 
@@ -25,7 +26,7 @@ from rendezvous_raft.instrument.sql.adapters import sqlalchemy as sqlalchemy_ada
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 from rendezvous_raft.instrument.sql.twins import twins
-from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking import checkpoints, problems
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -256,6 +257,36 @@ def test_our_connections_get_a_new_token(rig, start, monkeypatch, reading_user):
         reader(READ)
     assert len(rig.servers.markers()) == 1
     assert counts == visit(writer, reader) == MOVED
+
+
+@using(["psycopg", *MYSQL])
+def test_an_expired_token_of_a_bare_driver_is_counted_and_named_once(
+    rig, start, monkeypatch, caplog
+):
+    def log_in():
+        url, login = rig.servers.urls["eu"], {"user": "one", "password": tokens.current}
+        if not rig.servers.is_mysql:
+            return psycopg.connect(url, **login).close()
+        driver = import_module("MySQLdb" if rig.driver == "mysqlclient" else rig.driver)
+        return driver.connect(**mysql_options(url) | login).close()
+
+    def read():
+        with request() as counts, fresh(), rig.servers.replicating():
+            reader.execute(READ)
+        return counts
+
+    problems.reported.clear()
+    monkeypatch.setattr(checkpoints, "BACK_OFF", 0)
+    tokens, patches = Tokens(rig), rig.instrument(standalone=True, on_timeout="proceed", timeout=60)
+    monkeypatch.setattr(patches.primaries, "configured", tuple)
+    reader = rig.connect("us")
+    tokens.renew()
+    patches.primaries._calls.clear()  # the administrator's logins
+    log_in(), tokens.renew()
+    assert read() == read() == STAYED
+    assert caplog.text.count("token may have expired") == 1
+    log_in()
+    assert not read(), "the application's next login brings a new token"
 
 
 @using(["postgresql+psycopg"])

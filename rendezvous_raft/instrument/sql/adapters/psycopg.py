@@ -44,6 +44,7 @@ class PsycopgLink(Link):
     """A `Connection` or an `AsyncConnection`."""
 
     dialect = POSTGRES
+    runs_prepared = True
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)

@@ -44,6 +44,7 @@ class Psycopg2Link(Link):
     """A `connection`."""
 
     dialect = POSTGRES
+    runs_prepared = True
 
     def address(self) -> Address:
         """See `Link.address`."""
