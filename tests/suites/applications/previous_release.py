@@ -35,7 +35,7 @@ class Outcome:
 
 
 @pytest.mark.parametrize("application", [*APPLICATIONS, MLflow()], ids=lambda one: one.name)
-async def test_nothing_is_worse(application, postgres, released, tmp_path, record_property):
+async def test_nothing_is_worse(application, postgres, released, tmp_path):
     manual = (ROOT / "docs" / "upgrading.md").read_text(encoding="utf-8")
     previous = released(re.search(r"^\| \d[\d.]+ \| `(\S+)` \|", manual, re.MULTILINE)[1])
     for name in ("README.md", "LICENSE", "constraints.txt"):  # which the build needs
@@ -49,7 +49,7 @@ async def test_nothing_is_worse(application, postgres, released, tmp_path, recor
 
     old, new = outcomes
     table = "".join(f"{phase}: {old[phase]} -> {new[phase]}\n" for phase in new)
-    record_property("outcomes", table)
+    print(table)  # noqa: T201 - `pytest -rP` shows it
     assert all(one.on_primary for one in (*old.values(), *new.values())), "nothing was counted"
     assert not [phase for phase in new if new[phase].is_worse_than(old[phase])], table
 
