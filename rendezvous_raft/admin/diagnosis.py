@@ -2,7 +2,8 @@
 
 The path is: register a branch, write its marker on the primary, see the marker on each replica, and
 have a monitor close the branch. A step that does not depend on a failed one still runs, so that one
-run names all that is missing.
+run names all that is missing. On the servers that the marker has reached, `rehearsal/` then tries
+what the application does itself, which needs no cluster.
 """
 
 from __future__ import annotations
@@ -10,11 +11,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rendezvous_raft import AsyncClient, BranchNotFound, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
-from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command
+from rendezvous_raft.admin.rehearsal.report import UNTRIED, rehearse
+from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command, splits_reads
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
 from rendezvous_raft.monitor.primaries import DATABASES
@@ -26,6 +29,10 @@ from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.inputs import suggestion
 
 ANSWER_TIMEOUT_S = 10.0
+AS_APPLICATION = (
+    "this was the user of a monitor; to try the application's, run"
+    " `rendezvous doctor PRIMARY_URL REPLICA_URL...`"
+)
 START_MONITOR = (
     "start one with `rendezvous dev --monitors FILE` or `rendezvous monitor run -c FILE`"
 )
@@ -45,11 +52,19 @@ class Route:
     """None: no marker can be sent."""
     rule: object
     """What says where markers go: the rule of the application, or else the probe's settings."""
+    table: str = ""
+    """The table of that rule in its file. Empty: no rule covers the primary."""
+    readers: Sequence[Server] = ()
+    """The replicas with the users of the application. Empty: only `replicas` are known."""
 
     @property
     def replicas(self) -> list[Server]:
         """The servers that the monitors read, with the user of the monitors."""
-        urls = (url for one in self.watches for url in getattr(one.probe, "endpoints", ()))
+        return self.servers_of(self.watches)
+
+    def servers_of(self, watches: Sequence[WatchConfig]) -> list[Server]:
+        """Returns those of some monitors."""
+        urls = (url for one in watches for url in getattr(one.probe, "endpoints", ()))
         return [Server(kind=self.kind, url=url) for url in urls if "://" in url]
 
 
@@ -75,6 +90,8 @@ class Diagnosis:
         self._announced = announced
         self._timeout_s = timeout_s
         self._request_id = self._branch_id = DOCTOR_PREFIX + IdFactory().request_id()
+        self._reached: list[WatchConfig] = []
+        """The monitors whose servers have shown the marker."""
         self._monitored = [
             one for one in route.regions if one in (announced or {}).get(route.service, ())
         ]
@@ -109,6 +126,8 @@ class Diagnosis:
             is_sent = any(one.result == "ok" for one in findings)
             for region in route.regions:
                 findings += await self._check_region(region, is_sent=is_sent)
+            if is_sent and route.table:  # The application's own write replaces the first line.
+                findings = [*await asyncio.to_thread(self._rehearse), *findings[1:]]
             if trial and is_sent:
                 findings += await asyncio.to_thread(trial.delete, self._branch_id)
             return findings
@@ -116,6 +135,26 @@ class Diagnosis:
             if registers:
                 with suppress(BranchNotFound):  # the registration has failed
                     await self._client.close_branch(self._branch_id, all_regions=True)
+
+    def _rehearse(self) -> list[Finding]:
+        """Runs the steps of an instrumented application. It blocks."""
+        route, rule, primary = self._route, self._route.rule, self._route.primary
+        assert primary and isinstance(rule, Rule)  # noqa: S101, PT018 - see `Route.table`
+        watched = [one for one in route.servers_of(self._reached) if one.name != primary.name]
+        readers = [one for one in route.readers or watched if rule.serves(one.name)]
+        if not rule.trust_connection:  # Its reads rely on the monitors alone.
+            rule, readers = replace(rule, trust_connection=True), []
+        elif splits_reads(primary):
+            readers.append(primary)
+        findings = rehearse(route.table, rule, [primary, *readers], self._timeout_s)
+        # The user of a monitor may have fewer rights than that of the application.
+        unsure = [one.name for one in readers if not route.readers and one.user != primary.user]
+        for place, one in enumerate(findings):
+            if one.detail == UNTRIED:  # This may be the environment of the servers.
+                findings[place] = replace(one, result="warning")
+            elif one.result == "failed" and any(name in one.detail for name in unsure):
+                findings[place] = replace(one, result="warning", next=AS_APPLICATION)
+        return findings
 
     async def _check_region(self, region: str, *, is_sent: bool) -> list[Finding]:
         subject = f"{self._route.service} in {region}"
@@ -129,7 +168,8 @@ class Diagnosis:
                 continue
             probe = build_probe(watch)
             try:
-                findings.append(await self._follow(probe, region, subject))
+                findings.append(followed := await self._follow(probe, region, subject))
+                self._reached += [watch] * (followed.result == "ok")
             except ProbeError as error:
                 findings.append(_explain(subject, error, watch.probe.kind))
             finally:

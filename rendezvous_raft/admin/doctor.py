@@ -23,7 +23,11 @@ from rendezvous_raft.settings.urls import normalize_url
 
 
 def compare_settings(
-    rules: Path | None, watches: Sequence[WatchConfig], primaries: Sequence[str], region: str | None
+    rules: Path | None,
+    watches: Sequence[WatchConfig],
+    primaries: Sequence[str],
+    region: str | None,
+    servers: Sequence[Server] = (),
 ) -> tuple[list[Finding], list[Route]]:
     """Returns what the settings show without a connection, and the routes to try.
 
@@ -32,13 +36,16 @@ def compare_settings(
         watches: What the monitors watch.
         primaries: Each is `[SERVICE=]URL`, and overrides `primary_url` of the monitors.
         region: The region of the application, if it is known.
+        servers: A primary and its replicas, as the application has them.
 
     Raises:
         ValueError: The URL of a primary is malformed, or does not fit its service.
     """
     urls = _primary_urls(watches, primaries)
     findings, found_rules = _read_rules(rules, watches)
-    routes = list(_routes(found_rules, watches, urls))
+    routes = list(_routes(found_rules, watches, urls, servers))
+    if servers and found_rules and all(one.primary is not servers[0] for one in routes):
+        raise ValueError(f"no rule with a monitor covers {servers[0].name}")
     for route in routes:
         findings += _compare(route, region)
     return findings, routes
@@ -83,8 +90,8 @@ def _primary_urls(watches: Sequence[WatchConfig], flags: Sequence[str]) -> dict[
 
 def _read_rules(
     given: Path | None, watches: Sequence[WatchConfig]
-) -> tuple[list[Finding], list[Rule]]:
-    """Returns what is wrong with the file, and its rules for datastores."""
+) -> tuple[list[Finding], list[tuple[str | None, Rule]]]:
+    """Returns what is wrong with the file, and its rules for datastores. See `read_rules`."""
     file = given or Path(RULES_FILE)
     if given is None and not file.exists():
         return [Finding("warning", "rules", f"there is no {file} for `rendezvous run`")], []
@@ -97,15 +104,14 @@ def _read_rules(
         if kind and (others := (probes & DATASTORES.keys()) - {kind}):
             detail = f"its rule is for {kind}, but its monitor looks into {min(others)}"
             findings.append(Finding("failed", rule.service, detail))
-    found = [rule for _, rule in rules]
-    services = {rule.service for rule in found}
+    services = {rule.service for _, rule in rules}
     for service in sorted({watch.service for watch in watches} - services):
         detail = f"{file} has no rule for it, so `rendezvous run` does not protect it"
-        findings.append(Finding("warning" if found else "failed", service, detail))
+        findings.append(Finding("warning" if rules else "failed", service, detail))
     if is_standalone(file, default=False):
         detail = "they are standalone, so the application does not use this cluster"
         findings.append(Finding("warning", "rules", detail, f"set `standalone = false` in {file}"))
-    return findings, found
+    return findings, rules
 
 
 def _watches_of(service: str, tag: str, watches: Sequence[WatchConfig]) -> list[WatchConfig]:
@@ -113,20 +119,27 @@ def _watches_of(service: str, tag: str, watches: Sequence[WatchConfig]) -> list[
 
 
 def _routes(
-    rules: Sequence[Rule], watches: Sequence[WatchConfig], urls: Mapping[str, str]
+    rules: Sequence[tuple[str | None, Rule]],
+    watches: Sequence[WatchConfig],
+    urls: Mapping[str, str],
+    given: Sequence[Server],
 ) -> Iterator[Route]:
     """Yields a route for each rule, and for each service that only the monitors know."""
-    services = {rule.service for rule in rules}
-    others = dict.fromkeys(
-        (one.service, "".join(one.tags[:1]), None) for one in watches if one.service not in services
-    )
-    for service, tag, rule in [*((rule.service, rule.tag, rule) for rule in rules), *others]:
+    ruled = [(rule.service, rule.tag, rule, kind or "sqlalchemy") for kind, rule in rules]
+    unruled = (one for one in watches if all(one.service != rule.service for _, rule in rules))
+    others = dict.fromkeys((one.service, "".join(one.tags[:1]), None, "") for one in unruled)
+    for service, tag, rule, table in [*ruled, *others]:
         own = _watches_of(service, tag, watches)
         kind = own[0].probe.kind if own else ""
         is_known = kind in DATABASES and service in urls
         primary = Server(kind=kind, url=urls[service]) if is_known else None
         if primary and primary.url.partition("://")[0] not in DATASTORES[kind].schemes:
             raise ValueError(f"the primary of {service} must be a URL of {kind}")
+        readers: Sequence[Server] = ()
+        if rule and given and given[0].kind == kind and rule.serves(given[0].name):
+            primary, *readers = given
+        is_covered = rule and primary and rule.serves(primary.name)
+        fits = is_covered and table in {kind, "sqlalchemy" * DATABASES[kind].has_tables}
         regions = rule.regions if rule else list(dict.fromkeys(one.region for one in own))
         yield Route(
             service=service,
@@ -136,6 +149,8 @@ def _routes(
             kind=kind,
             primary=primary,
             rule=rule or (own[0].probe if own else None),
+            table=table if fits else "",
+            readers=readers,
         )
 
 
@@ -160,7 +175,7 @@ def _compare(route: Route, region: str | None) -> Iterator[Finding]:
         if not route.rule.serves(route.primary.name):
             detail = f"its rule does not cover {route.primary.name}, so writes are not tracked"
             yield Finding("failed", service, detail, "correct `servers` in the rule")
-        for name in (one.name for one in route.replicas):
+        for name in dict.fromkeys(one.name for one in (*route.readers, *route.replicas)):
             if name != route.primary.name and not route.rule.serves(name):
                 detail = f"its rule does not cover {name}, so reads at that address do not wait"
                 yield Finding("warning", service, detail, "add it to `servers` in the rule")

@@ -26,10 +26,10 @@ class Doctor(Command):
     user of the application. The command checks the rules, the table and the rights. With each
     installed driver, it then runs an instrumented write, a read, a fresh read and a late read.
 
-    With a cluster, the URLs are in the monitors' settings. For each service, the command registers
-    a branch, writes its marker on the primary, finds the marker on every replica, and waits until
-    the monitors close the branch. It changes no other data. For DynamoDB and S3, whose markers are
-    on the data, it only checks access and names.
+    With a cluster, the URLs default to those in the monitors' settings. For each service, the
+    command also registers a branch, writes its marker on the primary, finds the marker on every
+    replica, and waits until the monitors close the branch. It changes no other data. For DynamoDB
+    and S3, whose markers are on the data, it only checks access and names.
     """
 
     epilog = examples(
@@ -92,11 +92,6 @@ class Doctor(Command):
     def _check_cluster(self, session: Session) -> list[Finding]:
         from click import UsageError
 
-        if self.urls:
-            places = f"{self.config} or --primary"
-            raise UsageError(
-                f"only standalone rules take URLs; with a cluster, they are in {places}"
-            )
         if not self.config.exists():
             raise UsageError(f"there is no {self.config}; run `rendezvous init`, or give --config")
         from rendezvous_raft.admin.doctor import compare_settings, try_routes
@@ -105,7 +100,10 @@ class Doctor(Command):
         settings = load_settings(session, self.config, {})
         rules = self.rules if "rules" in self.given else None
         try:
-            findings, routes = compare_settings(rules, settings.watch, self.primaries, self.region)
+            servers = parse_servers(self.urls) if self.urls else []
+            findings, routes = compare_settings(
+                rules, settings.watch, self.primaries, self.region, servers
+            )
         except ValueError as error:
             raise UsageError(str(error)) from None
         with usable_settings(session):

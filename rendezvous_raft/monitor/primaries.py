@@ -149,7 +149,7 @@ class Database(ABC):
         """Deletes markers."""
 
     def try_writing(self, _service: str, branch_id: str, /) -> None:
-        """Writes a marker, and uses each right that an instrumented application needs for that."""
+        """Writes a marker, and announces it to the monitors as an application does."""
         self.write_marker(branch_id)
 
     def try_cleaning(self, branch_id: str) -> None:
@@ -362,7 +362,6 @@ class _Redis(Database):
         self._client.set(self._key(branch_id), now_ms, ex=markers.MARKER_TTL_S_MIN)
 
     def try_writing(self, service: str, branch_id: str, /) -> None:
-        self._client.time()
         self.write_marker(branch_id)
         self._client.xadd(markers.stream_key(service, self._key("")), {"branch": branch_id})
 

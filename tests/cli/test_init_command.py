@@ -191,7 +191,7 @@ def test_a_directory_moves_to_a_cluster_and_back():
     assert {watch.service for watch in load_monitor_config(MONITOR).watch} == {"sessions"}
     follow(said)
     assert rules()["standalone"] is False
-    assert "only standalone rules take URLs" in command("doctor", ONE, status=2)
+    assert "no rule with a monitor covers" in command("doctor", "redis://localhost:1/7", status=2)
     follow(command("init", "--standalone", ONE))
     assert RULES.read_text() == before
     assert "the rules name no URLs" in command("doctor", status=1)

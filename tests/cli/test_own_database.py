@@ -19,6 +19,7 @@ from support.waiting import until
 
 from rendezvous_raft.admin.rehearsal import report
 from rendezvous_raft.cli.app import app
+from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.instrument import versions
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.redis import connect
@@ -145,7 +146,8 @@ async def test_from_two_urls_to_a_protected_application(store, monkeypatch):
     await command("init", f"eu={primary}", f"us={replica}", "--apply-schema")
     application = (sys.executable, "-c", APPLICATION.format(driver=DRIVERS[store.name]))
     async with dev(monkeypatch):
-        assert (await command("doctor")).count("a monitor closed the branch") == 2
+        assert (said := await command("doctor")).count("a monitor closed the branch") == 2
+        assert all(step in said for step in ("wrote a marker", "missing one", "its checkpoint"))
         assert "takes no writes" in await faults("--primary", replica)
         store.link.one_way_s = 0.4
         assert await output_of(*PROGRAM, "run", *application, primary, replica) == "found"
@@ -452,6 +454,28 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
     assert [line.split()[0] for line in lines] == ["ok", "ok", "failed", "warning"], lines
     assert "gets no checkpoint; unless it moves, it may be stale" in lines[2]
     assert "cannot move, so it waits for up to 0.2 s" in lines[3]
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_doctor_runs_the_same_steps_with_the_rules_of_a_cluster(store, monkeypatch):
+    async def steps(*urls):  # No cluster runs, and the steps need none.
+        said = await command("doctor", "--timeout", "60", *urls, status=1)
+        return [line for line in said.splitlines() if "[django+psycopg]" in line]
+
+    async def no_answer(*_):
+        raise Unavailable("a stand-in for a cluster that is down")
+
+    monkeypatch.setattr(report, "MAPPERS", ("django",))
+    monkeypatch.setattr("rendezvous_raft.admin.doctor.announced_names", no_answer)
+    urls = await as_application(store)
+    RULES.unlink()
+    await command("init", "--fresh", urls_of(store)[0], urls[1])
+    assert [line.split()[0] for line in await steps(*urls)] == ["ok"] * 4
+    await administer(store, "REVOKE EXECUTE ON FUNCTION pg_backend_pid FROM PUBLIC")
+    assert (await steps(urls_of(store)[0], urls[1]))[-1].startswith("failed")
+    assert re.match("warning.*the user of a monitor", (await steps())[-1])
+    RULES.write_text(RULES.read_text().replace("fresh = true", "trust_connection = false"))
+    assert ["wrote a marker" in line for line in await steps()] == [True]
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)

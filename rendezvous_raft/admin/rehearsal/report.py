@@ -23,6 +23,7 @@ from rendezvous_raft.settings.datastores import Server
 from rendezvous_raft.settings.inputs import PREFIX
 
 MAPPERS = ("django", "sqlalchemy")
+UNTRIED = "no library could be tried"
 SLACK_S = 30.0
 """What a rehearsal may take for each server, beyond its waits."""
 _WAITS_MAX = 5
@@ -62,7 +63,7 @@ def rehearse(table: str, rule: Rule, servers: Sequence[Server], timeout_s: float
         findings.append(dataclasses.replace(finding, detail=detail))
     if all(one.step is Step.CONNECT for one in libraries):
         advice = "run the command in the environment of the application"
-        findings.append(Finding("failed", rule.service, "no library could be tried", advice))
+        findings.append(Finding("failed", rule.service, UNTRIED, advice))
     return findings
 
 
