@@ -312,6 +312,7 @@ class IncomingCall:
             if self._tokens:
                 self._cookies = self._cookie.with_tokens(self._cookies, self._tokens)
             if self._cookies:
+                self._cookies = self._cookie._with_lost(self._cookies)  # noqa: SLF001 - not public
                 self._cookie.receive(self._cookies, session)
 
     def cookie_headers(

@@ -33,6 +33,7 @@ from rendezvous_raft.propagation import stamps
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
 from rendezvous_raft.propagation.drops import report_drop
 from rendezvous_raft.propagation.headers import room_beside, size_of
+from rendezvous_raft.propagation.receipts import Receipts
 from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
@@ -59,6 +60,10 @@ FINISHED = ";s=1"
 CUT = "cut"
 CUT_S = 60
 """For how long after a request the cookie says that it has dropped that request."""
+LOST_ON_THE_WAY = (
+    "a browser has got the application's cookie without ours; a wrapper or a proxy drops Set-Cookie"
+    " headers, see docs/browsers.md"
+)
 
 _find_values = re.compile(rf";\s*{NAME}=([^;\s]*)").findall
 
@@ -72,6 +77,23 @@ class BrowserCookie:
     """How long all reads of a request together wait for the earlier requests."""
     max_age_s: float
     """How long the cookie names a request."""
+    _receipts: Receipts = field(default_factory=Receipts, init=False, repr=False, compare=False)
+
+    def _with_lost(self, header: str) -> str:
+        """Returns a `Cookie` header with the values that have not arrived. See `receipts.py`."""
+        for token in self._receipts.lost(header, self._is_missing):
+            report_drop("cookie", LOST_ON_THE_WAY)
+            header += f";{NAME}={token}"
+        return header
+
+    def _is_missing(self, header: str, token: str) -> bool:
+        """Returns False also if a later or a parallel response has replaced the value."""
+        lines, _, has_neighbour = self._read(header)
+        newest_s = lines[0].expires_s if lines else time()
+        is_newer = _verified(self.secret, token).lines[0].expires_s > newest_s
+        return is_newer and not stamps.lost_until_s(
+            header, self.secret, has_neighbour=has_neighbour
+        )
 
     def with_tokens(self, header: str, tokens: str) -> str:
         """Returns a `Cookie` header that also has the valid values of a token header."""
@@ -179,6 +201,7 @@ class BrowserCookie:
             headers = self._within(rest - BACKUP_BYTES_MIN, value, has_token=False)
         headers = headers or self._within(room, value, has_token=has_token)
         if "set-cookie" in headers:
+            self._receipts.note(own, received, value[TOKEN_HEADER])
             used = size_of(headers.items())
             if used + BACKUP_BYTES_MIN <= rest:
                 backup = self._backup(value[TOKEN_HEADER], min(rest, THRICE_BYTES_MAX) - used)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.instrument.arrivals import Arrivals
-from rendezvous_raft.propagation import cookie, stamps
+from rendezvous_raft.propagation import cookie, receipts, stamps
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.propagation.edge import http_headers
 from rendezvous_raft.protocol.ids import IdFactory
@@ -29,13 +30,15 @@ def visit(jar, site=COOKIE):
     )
 
 
-def write(jar, site=COOKIE, others=0):
+def write(jar, site=COOKIE, others=0, own=""):
     """Returns the marker of a request, and the cookies of its response."""
     call, marker = visit(jar, site), IdFactory().branch_id("shop")
     for number in range(others):
         call.session.name_marker(IdFactory().branch_id(f"s{number}"), "p.1", is_registered=False)
     call.session.name_marker(marker, "p.1.2.3", is_registered=False)
-    cookies = [text for name, text in http_headers(call, is_secure=True) if name == "set-cookie"]
+    own = [("Set-Cookie", f" session={own}; Path=/")] if own else []
+    headers = http_headers(call, is_secure=True, own=own)
+    cookies = [text for name, text in headers if name == "set-cookie"]
     return marker, dict(one.partition(";")[0].split("=") for one in cookies)
 
 
@@ -64,6 +67,58 @@ def known_to(site, jar):
     if earlier is None:
         return set(), False
     return {marker for one in earlier.sessions for marker in one.markers}, earlier.is_cut
+
+
+@pytest.mark.parametrize(
+    ("before", "own", "arrives", "is_noticed"),
+    [
+        ({}, "s" * 16, lambda name: name == "session", True),
+        ({"session": "old"}, "s" * 16, lambda name: name == "session", True),
+        ({}, "s" * 16, lambda _: True, False),
+        ({}, "s" * 16, lambda name: name in {"session", BACKUP}, False),
+        ({"other": "o" * 16}, "s" * 16, lambda _: False, False),  # The response is on its way.
+        ({"session": "s" * 16}, "s" * 16, lambda _: False, False),
+        ({}, "en", lambda name: name == "session", False),  # Any browser may have this value.
+    ],
+)
+def test_the_writer_notices_that_only_the_cookie_of_the_application_has_arrived(
+    monkeypatch, before, own, arrives, is_noticed
+):
+    site, drops = replace(COOKIE), []
+    monkeypatch.setattr(cookie, "report_drop", lambda *drop: drops.append(drop))
+    marker, cookies = write(before, site, own=own)
+    jar = before | {name: text for name, text in cookies.items() if arrives(name)}
+    jar |= {"session": own} if arrives("session") else {}
+    assert (marker in known_to(site, jar)[0]) == (is_noticed or BACKUP in jar)
+    assert drops == [("cookie", cookie.LOST_ON_THE_WAY)] * is_noticed
+    jar |= write(jar, site)[1]  # The next cookie that arrives names the lost write too.
+    assert (marker in known_to(COOKIE, jar)[0]) == (is_noticed or arrives(BACKUP))
+    known_to(site, jar)
+    assert len(drops) == 2 * is_noticed
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_a_cookie_that_many_browsers_share_is_no_sign_of_a_loss(monkeypatch, has_arrived):
+    site, shared = replace(COOKIE), {"session": "everybody-has-this"}
+    monkeypatch.setattr(cookie, "report_drop", lambda *_: pytest.fail("nothing is lost"))
+    _, cookies = write({}, site, own=shared["session"])
+    if has_arrived:
+        visit(cookies | shared, site)
+    else:
+        write({}, site, own=shared["session"])
+    assert known_to(site, shared) == (set(), False)
+
+
+def test_a_receipt_expires_and_gives_way(monkeypatch):
+    site, now_s = replace(COOKIE), cookie.time()
+    monkeypatch.setattr(receipts, "RECEIPTS_MAX", 2)
+    monkeypatch.setattr(cookie, "report_drop", lambda *_: None)
+    markers = {own: write({}, site, own=own)[0] for own in ("a" * 16, "b" * 16, "c" * 16)}
+    found = [markers[own] in known_to(site, {"session": own})[0] for own in markers]
+    assert found == [False, True, True]
+    monkeypatch.setattr(cookie, "time", lambda: now_s + 2 * site.max_age_s)
+    monkeypatch.setattr(cookie, "report_drop", lambda *_: pytest.fail("nothing is lost"))
+    assert known_to(site, {"session": "c" * 16}) == (set(), False)
 
 
 @pytest.mark.parametrize("overlap", [0, 0.3])
