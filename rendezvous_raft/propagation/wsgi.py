@@ -204,7 +204,7 @@ class _Body:
 
     def __next__(self) -> bytes:
         if self._steps is None:  # not earlier: if this fails, the server must still call `close`
-            self._steps = self._request.run(iter, self._parts)
+            self._steps = self._request.run(lambda: iter(self._parts))
         try:
             return self._request.run(self._steps.__next__)
         finally:
