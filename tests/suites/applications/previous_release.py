@@ -28,10 +28,28 @@ class Outcome:
     on_primary: int
     on_both: int
 
-    def is_worse_than(self, old):
+    def is_worse_than(self, old, *, old_protects):
         if self.stale_pages != old.stale_pages:  # A page without protection is cheaper.
             return self.stale_pages > old.stale_pages
-        return self.on_primary > old.on_primary or self.on_both > old.on_both
+        # A release that misses writes on a stuck replica has not looked for them on a healthy one.
+        return self.on_primary > old.on_primary or (old_protects and self.on_both > old.on_both)
+
+
+def worse_phases(old, new):
+    def protects(phase):
+        return not old[phase.replace("healthy", "stuck")].stale_pages
+
+    return [one for one in new if new[one].is_worse_than(old[one], old_protects=protects(one))]
+
+
+@pytest.mark.parametrize(
+    ("stale", "healthy", "is_worse"),
+    [(8, Outcome(0, 9, 17), False), (0, Outcome(0, 9, 17), True), (8, Outcome(0, 10, 15), True)],
+)
+def test_only_new_protection_may_cost_statements_on_a_healthy_replica(stale, healthy, is_worse):
+    old = {"default, healthy": Outcome(0, 9, 14), "default, stuck": Outcome(stale, 9, 14)}
+    new = {"default, healthy": healthy, "default, stuck": Outcome(0, 9, 14)}
+    assert worse_phases(old, new) == ["default, healthy"] * is_worse
 
 
 @pytest.mark.parametrize("application", [*APPLICATIONS, MLflow()], ids=lambda one: one.name)
@@ -51,7 +69,7 @@ async def test_nothing_is_worse(application, postgres, released, tmp_path):
     table = "".join(f"{phase}: {old[phase]} -> {new[phase]}\n" for phase in new)
     print(table)  # noqa: T201 - `pytest -rP` shows it
     assert all(one.on_primary for one in (*old.values(), *new.values())), "nothing was counted"
-    assert not [phase for phase in new if new[phase].is_worse_than(old[phase])], table
+    assert not worse_phases(old, new), table
 
 
 async def phases(crowd, postgres):
