@@ -3,10 +3,15 @@
 A transaction (MULTI/EXEC) has the data, the marker of the branch, and an entry in the stream of the
 service. A replica applies all of it at once. So whoever sees the marker also sees the data, and
 monitors that read the stream learn of it at once (T1, T2).
+
+redis-py needs much more time for the five commands of that transaction than for one. So `write`
+sends them as one script, which replicas also apply at once. If the server refuses the script, the
+transaction follows. So the right to run scripts is optional, and callers get the usual errors.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from functools import cache
@@ -19,7 +24,7 @@ import redis.asyncio.client
 import redis.asyncio.cluster
 import redis.client
 import redis.cluster
-from redis.exceptions import ExecAbortError
+from redis.exceptions import ExecAbortError, NoPermissionError
 
 from rendezvous_raft.client import AsyncClient, Client
 from rendezvous_raft.protocol.markers import (
@@ -33,9 +38,25 @@ from rendezvous_raft.protocol.markers import (
 )
 from rendezvous_raft.shims.branch_list import advise
 from rendezvous_raft.shims.tracking import AsyncWriteTracker, WriteTracker, confirm, confirm_async
+from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.flavors import resolved, run_now
 
 STREAM_ENTRIES_MAX = 10_000
 """Length of a stream, roughly. A monitor that misses entries finds the markers themselves."""
+_SCRIPT = f"""
+if not (redis.acl_check_cmd('SET', KEYS[2], '')
+  and redis.acl_check_cmd('XADD', KEYS[3], '*', '', '')) then return {{err='NOPERM marker'}} end
+redis.call('SET', KEYS[1], unpack(ARGV, 4))
+local marked = redis.pcall('SET', KEYS[2], ARGV[1], 'EX', ARGV[2])
+local id = redis.pcall('XADD', KEYS[3], 'MAXLEN', '~', {STREAM_ENTRIES_MAX}, '*', 'branch', ARGV[3])
+return (marked.err or id.err) and {{1, marked, id}} or 0
+""".encode()
+"""Does what a SET and `marker_commands` do. It fails only before its first write, and before Redis
+7 it always does. After that write, it returns 0, or the three results if one is an error."""
+_SCRIPT_VALUE_MAX = 16_384
+"""The server copies the arguments of a script, so a longer value goes into a transaction."""
+_SCRIPT_PAUSE_S = 60.0
+"""How long a shim sends no script after a refusal, so that errors do not double the load."""
 
 Pipeline = redis.client.Pipeline | redis.asyncio.client.Pipeline
 CLUSTER = (redis.cluster.ClusterPipeline, redis.asyncio.cluster.ClusterPipeline)
@@ -73,6 +94,78 @@ def _is_first_attempt(error: Exception) -> bool:
     return False
 
 
+class _Writer:
+    """Executes the writes of either shim. See `tracking/flavors.py` for its coroutines."""
+
+    def __init__(
+        self, tracker: WriteTracker | AsyncWriteTracker, store: Any, prefix: str, ttl_s: float
+    ) -> None:
+        self._tracker, self._store, self._prefix = tracker, store, prefix
+        self._ttl_s = check_marker_ttl(ttl_s)
+        self._confirm = confirm if isinstance(tracker, WriteTracker) else confirm_async
+        # A subclass, or a client with a single connection, may send a command to another place
+        # than its pipelines.
+        is_plain = type(store) in {redis.Redis, redis.asyncio.Redis} and not (
+            store.connection or getattr(store, "single_connection_client", False)
+        )
+        self._script_from_s = -math.inf if is_plain else math.inf
+
+    async def write(
+        self, key: str, value: object, branch_id: str | None, options: dict[str, Any]
+    ) -> str:
+        """See `RedisShim.write`."""
+        transaction = self._store.pipeline()
+        transaction.set(key, value, **options)
+        is_long = isinstance(value, bytes | str | memoryview) and len(value) > _SCRIPT_VALUE_MAX
+        as_script = not is_long and clock.monotonic() >= self._script_from_s
+        return (await self.execute(transaction, branch_id, as_script=as_script))[0]
+
+    async def execute(
+        self, transaction: Any, branch_id: str | None, *, as_script: bool = False
+    ) -> tuple[str, list[Any]]:
+        """See `RedisShim.execute`. With `as_script`, the transaction has only a SET."""
+        check_transaction(transaction)
+        count, commands, is_in_doubt = len(transaction), transaction.command_stack, False
+
+        def has_no_effect(error: Exception) -> bool:
+            return not is_in_doubt and is_rejected(error)
+
+        write = self._tracker._own_write(has_no_effect, branch_id)  # noqa: SLF001 - only for shims
+        with write as tracked_id:
+            try:
+                results = None
+                if as_script:
+                    try:
+                        results = await resolved(self._send_script(commands[0][0], tracked_id))
+                    except redis.ResponseError as error:
+                        is_in_doubt = not (_is_first_attempt(error) or is_rejected(error))
+                        is_final = isinstance(error, NoPermissionError)
+                        pause_s = math.inf if is_final else _SCRIPT_PAUSE_S
+                        self._script_from_s = clock.monotonic() + pause_s
+                if results != 0:  # The commands also explain an error among a script's results.
+                    service = self._tracker.service
+                    add_marker(transaction, tracked_id, service, self._prefix, self._ttl_s)
+                    results = results or await resolved(transaction.execute(raise_on_error=False))
+            except Exception as error:
+                advise(error, tracked_id, has_no_effect)
+                raise
+        if write.is_confirmed:
+            await resolved(self._confirm(write.registration))
+        if not results:
+            return tracked_id, []
+        transaction.raise_first_error(commands, results)
+        return tracked_id, results[:count]
+
+    def _send_script(self, command: Sequence[object], branch_id: str) -> Any:
+        _, key, *rest = command
+        marker = marker_key(branch_id, self._prefix)
+        stream = stream_key(self._tracker.service, self._prefix)
+        now_ms, ttl_s = time.time_ns() // 1_000_000, int(self._ttl_s)
+        return self._store.execute_command(
+            "EVAL", _SCRIPT, 3, key, marker, stream, now_ms, ttl_s, branch_id, *rest
+        )
+
+
 class RedisShim:
     """Writes to Redis, and tracks each write as a branch. Threads can share it.
 
@@ -107,10 +200,8 @@ class RedisShim:
         prefix: str = MARKER_PREFIX,
         marker_ttl: float = MARKER_TTL_S,
     ) -> None:
-        self._tracker = WriteTracker(rendezvous, service, regions=regions, tag=tag, layout=layout)
-        self._prefix = prefix
-        self._ttl_s = check_marker_ttl(marker_ttl)
-        self._store = store
+        tracker = WriteTracker(rendezvous, service, regions=regions, tag=tag, layout=layout)
+        self._writer = _Writer(tracker, store, prefix, marker_ttl)
 
     def write(
         self,
@@ -133,9 +224,7 @@ class RedisShim:
             RedisError: The branch is closed if nothing was written. Otherwise it stays open.
             RendezvousError: See `WriteTracker.track`.
         """
-        transaction = self._store.pipeline()
-        transaction.set(key, value, **options)
-        return self.execute(transaction, branch_id=branch_id)[0]
+        return run_now(self._writer.write(key, value, branch_id, options))
 
     def execute(
         self, transaction: redis.client.Pipeline, *, branch_id: str | None = None
@@ -157,23 +246,7 @@ class RedisShim:
                 be executed. If they are, the monitors close the branch.
             RedisError, RendezvousError: See `write`.
         """
-        check_transaction(transaction)
-        count = len(transaction)
-        write = self._tracker._own_write(is_rejected, branch_id)  # noqa: SLF001 - only for shims
-        with write as tracked_id:
-            try:
-                add_marker(
-                    transaction, tracked_id, self._tracker.service, self._prefix, self._ttl_s
-                )
-                commands = transaction.command_stack
-                results = transaction.execute(raise_on_error=False)
-            except Exception as error:
-                advise(error, tracked_id, is_rejected)
-                raise
-        if write.is_confirmed:
-            confirm(write.registration)
-        transaction.raise_first_error(commands, results)  # type: ignore[no-untyped-call]
-        return tracked_id, results[:count]
+        return run_now(self._writer.execute(transaction, branch_id))
 
 
 class AsyncRedisShim:
@@ -191,12 +264,8 @@ class AsyncRedisShim:
         prefix: str = MARKER_PREFIX,
         marker_ttl: float = MARKER_TTL_S,
     ) -> None:
-        self._tracker = AsyncWriteTracker(
-            rendezvous, service, regions=regions, tag=tag, layout=layout
-        )
-        self._prefix = prefix
-        self._ttl_s = check_marker_ttl(marker_ttl)
-        self._store = store
+        tracker = AsyncWriteTracker(rendezvous, service, regions=regions, tag=tag, layout=layout)
+        self._writer = _Writer(tracker, store, prefix, marker_ttl)
 
     async def write(
         self,
@@ -207,31 +276,13 @@ class AsyncRedisShim:
         **options: Any,
     ) -> str:
         """See `RedisShim.write`."""
-        transaction = self._store.pipeline()
-        transaction.set(key, value, **options)
-        return (await self.execute(transaction, branch_id=branch_id))[0]
+        return await self._writer.write(key, value, branch_id, options)
 
     async def execute(
         self, transaction: redis.asyncio.client.Pipeline, *, branch_id: str | None = None
     ) -> tuple[str, list[Any]]:
         """See `RedisShim.execute`."""
-        check_transaction(transaction)
-        count = len(transaction)
-        write = self._tracker._own_write(is_rejected, branch_id)  # noqa: SLF001 - only for shims
-        with write as tracked_id:
-            try:
-                add_marker(
-                    transaction, tracked_id, self._tracker.service, self._prefix, self._ttl_s
-                )
-                commands = transaction.command_stack
-                results = await transaction.execute(raise_on_error=False)
-            except Exception as error:
-                advise(error, tracked_id, is_rejected)
-                raise
-        if write.is_confirmed:
-            await confirm_async(write.registration)
-        transaction.raise_first_error(commands, results)
-        return tracked_id, results[:count]
+        return await self._writer.execute(transaction, branch_id)
 
 
 def check_transaction(transaction: Pipeline) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import redis
@@ -15,6 +17,7 @@ from guides import run_guide
 from original import LAYOUTS, close_as_original
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
+from redis.exceptions import NoPermissionError
 from redis.retry import Retry
 
 from rendezvous_raft import Client
@@ -24,7 +27,9 @@ from rendezvous_raft.monitor.settings import RedisProbeConfig
 from rendezvous_raft.protocol.markers import MARKER_TTL_S, Layout, marker_key, stream_key
 from rendezvous_raft.shims.branch_list import UNKNOWN
 from rendezvous_raft.shims.redis import AsyncRedisShim, RedisShim
+from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
+from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.types import Service
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("redis_server")]
@@ -94,6 +99,128 @@ async def test_an_asyncio_shim_reads_all_replies_and_raises_the_error_of_a_marke
         with pytest.raises(redis.ResponseError, match=r"Command # 3 \(XADD .* WRONGTYPE"):
             await posts.write("replies", "last")
         assert await store.strlen("replies") == len("last")
+
+
+class Writers:
+    """Creates shims of one kind for a new service, each with a user of its own."""
+
+    def __init__(self, stack, port, admin, node, is_async):
+        self._stack, self._port, self._node, self._is_async = stack, port, node, is_async
+        self.admin, self.service = admin, f"s{uuid4().hex}"
+        self.key = f"{self.service}:post"
+        admin.config_resetstat()
+
+    def shim(self, rights="+eval", **options):
+        documented = "on nopass ~rendezvous:* +multi +exec +set +xadd"
+        rules = f"{documented} ~{self.key} {rights}".split()
+        self.admin.execute_command("ACL", "SETUSER", self.service, *rules)
+        options |= {"host": "127.0.0.1", "port": self._port}
+        options |= {"username": self.service, "password": "any"}
+        if self._is_async:
+            self.store = redis.asyncio.Redis(**options)
+            self._stack.push_async_callback(self.store.aclose)
+            kind, client = AsyncRedisShim, self._node.async_client()
+        else:
+            self.store = self._stack.enter_context(redis.Redis(**options))
+            kind, client = RedisShim, self._node.client()
+        return kind(client, self.store, self.service, regions=["eu"])
+
+    def retry(self):
+        return (AsyncRetry if self._is_async else Retry)(NoBackoff(), 1)
+
+    def sent(self):
+        """Returns how many scripts and transactions the server has received."""
+        facts = self.admin.info("commandstats")
+        counts = [facts.get(f"cmdstat_{name}", {}) for name in ("eval", "multi")]
+        return tuple(one.get("calls", 0) + one.get("rejected_calls", 0) for one in counts)
+
+    def announced(self):
+        return [one[b"branch"].decode() for _, one in self.admin.xrange(stream_key(self.service))]
+
+
+@pytest.fixture(params=[False, True], ids=["sync", "asyncio"])
+async def writers(request, redis_server, rendezvous_server):
+    async with AsyncExitStack() as stack:
+        admin = stack.enter_context(redis.Redis.from_url(redis_server.url))
+        stack.callback(admin.config_set, "min-replicas-to-write", 0)
+        yield Writers(stack, redis_server.port, admin, rendezvous_server, request.param)
+
+
+@pytest.mark.parametrize(("rights", "sent"), [("+eval", (4, 1)), ("", (1, 5))])
+async def test_a_write_stores_the_same_with_and_without_the_right_to_run_scripts(
+    writers, rendezvous_server, rights, sent
+):
+    posts, admin, branches = writers.shim(rights), writers.admin, []
+    with rendezvous_server.client().request():
+        for value, options, stored, ttl_s in (
+            (b"\xff\x00", {}, b"\xff\x00", -1),
+            (0.1, {"ex": 600}, b"0.1", 600),
+            ("ignored", {"nx": True}, b"0.1", 600),
+            ("é", {"keepttl": True, "get": True}, "é".encode(), 600),
+            (b"x" * 20_000, {}, b"x" * 20_000, -1),
+        ):
+            branches.append(await resolved(posts.write(writers.key, value, **options)))
+            assert admin.get(writers.key) == stored
+            assert ttl_s - 200 * (ttl_s > 0) <= admin.ttl(writers.key) <= ttl_s
+    assert (writers.sent(), writers.announced()) == (sent, branches)
+    for marker in map(marker_key, branches):
+        assert abs(int(admin.get(marker)) / 1_000 - clock.time()) < 600
+        assert MARKER_TTL_S - 600 < admin.ttl(marker) <= MARKER_TTL_S
+
+
+@pytest.mark.parametrize("rights", ["-xadd", "-set (+set ~s*)", "resetkeys ~rendezvous:*"])
+async def test_a_user_who_may_not_write_all_three_keys_writes_none(
+    writers, rendezvous_server, rights
+):
+    posts = writers.shim(f"+eval {rights}")
+    with rendezvous_server.client().request(), pytest.raises(NoPermissionError):
+        await resolved(posts.write(writers.key, "text"))
+    assert not writers.admin.exists(writers.key, stream_key(writers.service))
+    assert not rendezvous_server.open_branches(writers.service)
+
+
+async def test_a_server_that_refuses_writes_gets_one_script_a_minute(
+    writers, rendezvous_server, monkeypatch
+):
+    posts = writers.shim()
+    writers.admin.config_set("min-replicas-to-write", 1)
+    with rendezvous_server.client().request():
+        for _ in range(3):
+            with pytest.raises(redis.ResponseError, match=r"Command # 1 \(SET .*NOREPLICAS"):
+                await resolved(posts.write(writers.key, "text"))
+        assert writers.sent() == (1, 3)
+        assert not rendezvous_server.open_branches(writers.service)
+        writers.admin.config_set("min-replicas-to-write", 0)
+        later = SimpleNamespace(monotonic=lambda: clock.monotonic() + 60)
+        monkeypatch.setattr("rendezvous_raft.shims.redis.clock", later)
+        await resolved(posts.write(writers.key, "text"))
+    assert writers.sent() == (2, 3)
+
+
+async def test_a_script_may_be_executed_although_redis_rejects_all_that_follows(
+    writers, rendezvous_server
+):
+    posts = writers.shim(retry=writers.retry())
+
+    def lose_the_answer(_answer):
+        del writers.store.response_callbacks["EVAL"]
+        writers.admin.config_set("min-replicas-to-write", 1)
+        raise redis.ConnectionError("lost")
+
+    writers.store.set_response_callback("EVAL", lose_the_answer)
+    with rendezvous_server.client().request(), pytest.raises(redis.ResponseError) as caught:
+        await resolved(posts.write(writers.key, "text"))
+    assert (writers.sent(), writers.admin.get(writers.key)) == ((2, 1), b"text")
+    (branch_id,) = rendezvous_server.open_branches(writers.service)
+    assert caught.value.__notes__ == [UNKNOWN.format(branch_id)]
+
+
+async def test_a_write_ignores_the_select_of_a_single_connection(writers, rendezvous_server):
+    posts = writers.shim("+eval +select", single_connection_client=True)
+    await resolved(writers.store.select(3))
+    with rendezvous_server.client().request():
+        branch_id = await resolved(posts.write(writers.key, "text"))
+    assert writers.announced() == [branch_id]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
