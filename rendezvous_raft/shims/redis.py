@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from traceback import walk_tb
 from typing import Any
@@ -43,16 +43,17 @@ from rendezvous_raft.tracking.flavors import resolved, run_now
 
 STREAM_ENTRIES_MAX = 10_000
 """Length of a stream, roughly. A monitor that misses entries finds the markers themselves."""
+_DONE = 0
 _SCRIPT = f"""
 if not (redis.acl_check_cmd('SET', KEYS[2], '')
   and redis.acl_check_cmd('XADD', KEYS[3], '*', '', '')) then return {{err='NOPERM marker'}} end
 redis.call('SET', KEYS[1], unpack(ARGV, 4))
 local marked = redis.pcall('SET', KEYS[2], ARGV[1], 'EX', ARGV[2])
 local id = redis.pcall('XADD', KEYS[3], 'MAXLEN', '~', {STREAM_ENTRIES_MAX}, '*', 'branch', ARGV[3])
-return (marked.err or id.err) and {{1, marked, id}} or 0
+return (marked.err or id.err) and {{1, marked, id}} or {_DONE}
 """.encode()
 """Does what a SET and `marker_commands` do. It fails only before its first write, and before Redis
-7 it always does. After that write, it returns 0, or the three results if one is an error."""
+7 it always does. After that write, it returns `_DONE`, or the three results if one is an error."""
 _SCRIPT_VALUE_MAX = 16_384
 """The server copies the arguments of a script, so a longer value goes into a transaction."""
 _SCRIPT_PAUSE_S = 60.0
@@ -114,18 +115,34 @@ class _Writer:
         self, key: str, value: object, branch_id: str | None, options: dict[str, Any]
     ) -> str:
         """See `RedisShim.write`."""
-        transaction = self._store.pipeline()
-        transaction.set(key, value, **options)
-        is_long = isinstance(value, bytes | str | memoryview) and len(value) > _SCRIPT_VALUE_MAX
-        as_script = not is_long and clock.monotonic() >= self._script_from_s
-        return (await self.execute(transaction, branch_id, as_script=as_script))[0]
 
-    async def execute(
-        self, transaction: Any, branch_id: str | None, *, as_script: bool = False
-    ) -> tuple[str, list[Any]]:
-        """See `RedisShim.execute`. With `as_script`, the transaction has only a SET."""
+        def transaction() -> Any:
+            pipeline = self._store.pipeline()
+            pipeline.set(key, value, **options)
+            return pipeline
+
+        is_long = isinstance(value, bytes | str | memoryview) and len(value) > _SCRIPT_VALUE_MAX
+        if is_long or clock.monotonic() < self._script_from_s:
+            return (await self.execute(transaction(), branch_id))[0]
+        arguments = transaction().command_stack[0][0][1:] if options else (key, value)
+        return (await self._track(transaction, branch_id, arguments))[0]
+
+    async def execute(self, transaction: Any, branch_id: str | None) -> tuple[str, list[Any]]:
+        """See `RedisShim.execute`."""
         check_transaction(transaction)
-        count, commands, is_in_doubt = len(transaction), transaction.command_stack, False
+        count = len(transaction)
+        tracked_id, results = await self._track(lambda: transaction, branch_id)
+        return tracked_id, results[:count]
+
+    async def _track(
+        self, get_transaction: Callable[[], Any], branch_id: str | None, script: Sequence[Any] = ()
+    ) -> tuple[str, Any]:
+        """Executes a write with its marker. Returns the id of the branch, and the answer.
+
+        `script` has the arguments of a SET to try as a script, before the transaction that does the
+        same. If the script succeeds, that transaction is not even built.
+        """
+        results, is_in_doubt = None, False
 
         def has_no_effect(error: Exception) -> bool:
             return not is_in_doubt and is_rejected(error)
@@ -133,31 +150,29 @@ class _Writer:
         write = self._tracker._own_write(has_no_effect, branch_id)  # noqa: SLF001 - only for shims
         with write as tracked_id:
             try:
-                results = None
-                if as_script:
+                if script:
                     try:
-                        results = await resolved(self._send_script(commands[0][0], tracked_id))
+                        results = await resolved(self._send_script(tracked_id, *script))
                     except redis.ResponseError as error:
                         is_in_doubt = not (_is_first_attempt(error) or is_rejected(error))
                         is_final = isinstance(error, NoPermissionError)
                         pause_s = math.inf if is_final else _SCRIPT_PAUSE_S
                         self._script_from_s = clock.monotonic() + pause_s
-                if results != 0:  # The commands also explain an error among a script's results.
-                    service = self._tracker.service
+                if results != _DONE:  # The commands also explain an error among a script's results.
+                    transaction, service = get_transaction(), self._tracker.service
                     add_marker(transaction, tracked_id, service, self._prefix, self._ttl_s)
+                    commands = transaction.command_stack
                     results = results or await resolved(transaction.execute(raise_on_error=False))
             except Exception as error:
                 advise(error, tracked_id, has_no_effect)
                 raise
         if write.is_confirmed:
             await resolved(self._confirm(write.registration))
-        if not results:
-            return tracked_id, []
-        transaction.raise_first_error(commands, results)
-        return tracked_id, results[:count]
+        if results != _DONE:
+            transaction.raise_first_error(commands, results)
+        return tracked_id, results
 
-    def _send_script(self, command: Sequence[object], branch_id: str) -> Any:
-        _, key, *rest = command
+    def _send_script(self, branch_id: str, key: object, *rest: object) -> Any:
         marker = marker_key(branch_id, self._prefix)
         stream = stream_key(self._tracker.service, self._prefix)
         now_ms, ttl_s = time.time_ns() // 1_000_000, int(self._ttl_s)

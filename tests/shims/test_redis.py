@@ -200,7 +200,7 @@ async def test_a_server_that_refuses_writes_gets_one_script_a_minute(
 async def test_a_script_may_be_executed_although_redis_rejects_all_that_follows(
     writers, rendezvous_server
 ):
-    posts = writers.shim(retry=writers.retry())
+    posts = writers.shim(retry=writers.retry(), retry_on_error=[redis.ConnectionError])
 
     def lose_the_answer(_answer):
         del writers.store.response_callbacks["EVAL"]
