@@ -2,7 +2,8 @@
 
 The hooks run where redis-py has chosen the connection for a command or a pipeline. The markers
 follow the unchanged commands on this connection, and a look precedes a read, both usually in the
-same round trip. In a Redis Cluster, writes are refused or counted.
+same round trip. In a Redis Cluster, writes are refused or counted, unless a plain client uses its
+only shard.
 """
 
 from __future__ import annotations
@@ -243,11 +244,8 @@ class RedisInstrumentor(OrderedInstrumentor):
             if clock.monotonic() - peer.asked_s >= ROLE_S:
                 role, peer = await self._role(guest, ROLE_S), self._peer(guest)
             origin = await self._prepare_write(session, guest, peer, written, effects, role)
-            if origin and History.of(peer.witness.identity).is_cluster:
-                if self.reader.observes:
-                    observations.note(observations.Finding.REFUSED, "", place_in_application())
-                else:  # Released versions accept this write with any rule.
-                    _count_write_to_cluster(written[0])
+            if origin and History.of(peer.witness.identity).is_sharded:
+                self._count_write_to_cluster(written[0])  # Releases accept it with any rule.
                 role = None
                 if call.checkpoint is not None:
                     call.checkpoint += written
@@ -530,20 +528,23 @@ class RedisInstrumentor(OrderedInstrumentor):
         written = list(keys_of([command], written=True))
         servers = nodes.startup_nodes if written else ()
         if rules := [rule for name in servers for rule in self.select(f"{name}/0", written)]:
-            if self.reader.observes or not all(policy_of(one).never_fails for one in rules):
-                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
+            if all(policy_of(one).never_fails for one in rules):
+                self._count_write_to_cluster(rules[0])
             else:
-                _count_write_to_cluster(rules[0])
+                self.refuse(written, text(command[0]), _LEAVE_CLUSTER)
         return original(store, *command, **options)
+
+    def _count_write_to_cluster(self, rule: Rule) -> None:
+        """Counts the write itself, because no read will know of it."""
+        if self.reader.observes:
+            finding = observations.Finding.UNTRACKED
+            observations.note(finding, rule.service, place_in_application(), NO_CLUSTER)
+        else:
+            is_news = reported.add((NO_CLUSTER, rule.service))
+            evidence.count(evidence.Reason.CANNOT_KNOW, _LEAVE_CLUSTER if is_news else "")
 
 
 _LEAVE_CLUSTER = f"{NO_CLUSTER}. Use a server without cluster mode."
-
-
-def _count_write_to_cluster(rule: Rule) -> None:
-    """Counts the write itself, because no read will know of it."""
-    is_news = reported.add((NO_CLUSTER, rule.service))
-    evidence.count(evidence.Reason.CANNOT_KNOW, _LEAVE_CLUSTER if is_news else "")
 
 
 _Step = tuple[Command, int | None, bool]

@@ -61,6 +61,8 @@ class Role(NamedTuple):
     """Whether it is a replica without a link, whose primary may have begun another history."""
     primary: str = ""
     """`host:port` of the server that a replica follows."""
+    has_info: bool = False
+    """Whether it answers INFO. A proxy may do that without naming a history."""
 
     @classmethod
     async def ask(cls, guest: Guest) -> Role:
@@ -76,9 +78,8 @@ class Role(NamedTuple):
         facts = text(answer)
         primary = ":".join(re.findall(r"master_(?:host|port):(\S+)", facts))
         histories = [one for one in re.findall(r"master_replid2?:(\w+)", facts) if one.strip("0")]
-        return cls(
-            tuple(histories), "role:slave" in facts, "master_link_status:down" in facts, primary
-        )
+        is_cut_off = "master_link_status:down" in facts
+        return cls(tuple(histories), "role:slave" in facts, is_cut_off, primary, "role:" in facts)
 
 
 @dataclass(slots=True)
@@ -110,8 +111,8 @@ class History:
 
     def __init__(self) -> None:
         self.clock = ServerClock()
-        self.is_cluster = False
-        """Whether it runs in cluster mode, which a plain client does not show."""
+        self.is_sharded = False
+        """Whether it runs in cluster mode, and has not shown that it is the only shard."""
         self._idle: list[Counter] = []
         self._notes: dict[Place, tuple[str, float]] = {}
         """The origin of writes, and when to ask again."""
@@ -173,13 +174,18 @@ class History:
         """Returns the id of the data, and whether no old counter is left."""
         origin_key, horizon_key = place.prefix + counters.ORIGIN, place.prefix + counters.HORIZON
         registry = place.prefix + counters.REGISTRY
-        first = [naming(place, "" if role.histories else origin), ("MGET", origin_key, horizon_key)]
+        keys = [origin_key, horizon_key]
+        commands = [naming(place, "" if role.histories else origin), ("MGET", *keys)]
         # Proxies that know no INFO may hang up on TIME too.
-        more: list[Command] = [("TIME",), ("INFO", "cluster")] if role.histories else []
-        _, notes, *now = await _ask(guest, place, [*first, *more])
-        self.is_cluster = is_cross_slot(notes) or bool(now and "cluster_enabled:1" in str(now[1]))
+        commands += [("INFO", "cluster")] * role.has_info + [("TIME",)] * bool(role.histories)
+        _, notes, *facts = await _ask(guest, place, commands)
+        is_cluster = is_cross_slot(notes) or any("cluster_enabled:1" in str(one) for one in facts)
+        self.is_sharded = is_cluster and not (role.histories and await _is_only_shard(guest))
+        if is_cross_slot(notes) and not self.is_sharded:
+            notes = await _get_each(guest, place, keys)
         if isinstance(notes, Exception):
             return None, True
+        now = facts[-1:] if role.histories else []
         now_ms = None if not now or isinstance(now[0], Exception) else int(now[0][0]) * 1_000
         self.clock, latest = ServerClock(now_ms), text(notes[1] or "")
         self.clock.stay_after(latest)
@@ -199,7 +205,8 @@ class History:
         if isinstance(raised, Exception) or isinstance(names, Exception) or not names:
             return notes[0], True
         keys = [counters.key_of(text(one), place.prefix) for one in names]
-        answers = await _ask(guest, place, [("DEL", *keys), ("ZREM", registry, *map(text, names))])
+        deletes: list[Command] = [("DEL", one) for one in keys] if is_cluster else [("DEL", *keys)]
+        answers = await _ask(guest, place, [*deletes, ("ZREM", registry, *map(text, names))])
         has_failed = any(isinstance(one, Exception) for one in answers)
         return notes[0], has_failed or len(names) < horizon.DELETED_AT_ONCE_MAX
 
@@ -235,7 +242,12 @@ async def look(guest: Guest, rule: Any, branch_ids: Sequence[str]) -> list[str]:
     """See `Source.look`."""
     place = Place.of(rule)
     keys = counters.keys_to_read(branch_ids, place.prefix)
-    values = await guest.ask(guest.addressed(("MGET", *keys), place.database))
+    try:
+        values = await guest.ask(guest.addressed(("MGET", *keys), place.database))
+    except redis.ResponseError as error:
+        if not (is_cross_slot(error) and await _is_only_shard(guest)):
+            raise
+        values = await _get_each(guest, place, keys)
     return counters.visible(branch_ids, place.prefix, dict(zip(keys, values, strict=True)))
 
 
@@ -280,6 +292,30 @@ def _origin(guest: Guest, place: Place, role: Role, stored: bytes | None) -> Ori
         is_copy=role.is_cut_off,
         may_lose_ids=role.is_replica or not role.histories,
     )
+
+
+async def _is_only_shard(guest: Guest) -> bool:
+    """Returns whether a server in cluster mode replicates all keys in one order.
+
+    A proxy can present several shards as one, and a counter on one of them proves nothing about
+    another, whatever its hash tag. So the server must also name one history of replication. A real
+    node stays safe when the cluster grows, because it refuses the keys of other shards.
+    """
+    try:
+        await guest.send([("INFO", "replication"), ("CLUSTER", "INFO")])
+        role, cluster = await guest.receive(2)  # The text of a refusal has neither fact.
+    except redis.RedisError:
+        return False
+    return bool(Role.of(role).histories) and "cluster_size:1" in text(cluster).split()
+
+
+async def _get_each(guest: Guest, place: Place, keys: Sequence[str]) -> list[Any]:
+    """Returns what one MGET would, which a server in cluster mode refuses for several slots."""
+    answers = await _ask(guest, place, [("MGET", key) for key in keys])
+    for answer in answers:
+        if isinstance(answer, Exception):
+            raise answer
+    return [value for (value,) in answers]
 
 
 async def _ask(guest: Guest, place: Place, commands: Sequence[Command]) -> list[Any]:

@@ -47,7 +47,7 @@ class _Writer:
         await history.origin(guest, place, self.role)  # deletes old counters
         if guest.loss is not None:
             raise guest.loss
-        if history.is_cluster:
+        if history.is_sharded:
             raise NoCheckpoint(NO_CLUSTER)
         counter = history.take(now_ms := history.clock.now_ms())
         branch_id = branch_prefix(rule.service) + counter.advance(now_ms)

@@ -352,10 +352,10 @@ class _Redis(Database):
     def find_risks(self) -> list[str]:
         is_cluster = self._client.info("cluster").get("cluster_enabled")
         risk = (
-            f"{self._server.name}: no read is protected, because {markers.NO_CLUSTER}; use a"
-            " server without cluster mode"
+            f"{self._server.name}: {markers.NO_CLUSTER}, so reads are protected only with a single"
+            " shard, a plain client and the right +cluster|info; use a server without cluster mode"
         )
-        return [risk] if is_cluster else self.evictions()
+        return [risk] * bool(is_cluster) + self.evictions()
 
     def write_marker(self, branch_id: str) -> None:
         now_ms = time.time_ns() // 1_000_000

@@ -49,6 +49,8 @@ class Finding(StrEnum):
     """A replica was read without the context that names the writes to look for."""
     REFUSED = "refused"
     """A write that cannot be tracked would have raised `NotSupported`."""
+    UNTRACKED = "untracked"
+    """A write that cannot be tracked succeeds in any case, and no read will know of it."""
     UNCOVERED = "uncovered"
     """A process has imported a driver that is not instrumented."""
 
@@ -61,6 +63,7 @@ _TITLES = {
     Finding.UNKNOWN: "Reads without evidence either way",
     Finding.UNPROTECTED: "Reads of replicas outside of a request, or without its context",
     Finding.REFUSED: "Writes that cannot be tracked, and are refused without --observe",
+    Finding.UNTRACKED: "Writes that get no marker, whose reads may have been stale",
     Finding.UNCOVERED: "Imports of drivers that are not covered, whose reads may have been stale",
 }
 _ID_IN_PATH = re.compile(r"(?<=/)(?!v\d(?:/|$))(?:[^/]*[\d@][^/]*|[^/]{32,})")
@@ -90,7 +93,7 @@ def place_for_later() -> str:
 def note(finding: Finding, service: str, place: str = "", cause: str = "") -> None:
     """Counts a finding. Logs the 1st, the 10th, the 100th and so on at each place. Never blocks."""
     with _lock:
-        is_read = finding not in {Finding.REFUSED, Finding.UNCOVERED}
+        is_read = finding not in {Finding.REFUSED, Finding.UNTRACKED, Finding.UNCOVERED}
         place = place and _described(place, _data.get() if is_read else "")
         key = finding.value, service, place
         if key not in _counts and len(_counts) >= PLACES_MAX:
@@ -102,7 +105,8 @@ def note(finding: Finding, service: str, place: str = "", cause: str = "") -> No
     if counter is not None:
         counter.labels(finding.value).inc()
     if finding not in {Finding.FRESH, Finding.UNCOVERED} and str(count).rstrip("0") == "1":
-        what = f"write would be {finding}" if finding is Finding.REFUSED else f"read is {finding}"
+        what = f"{'read' if is_read else 'write'} is {finding}"
+        what = f"write would be {finding}" if finding is Finding.REFUSED else what
         _log.warning(
             "Rendezvous observes: a %s at %s (%d so far)%s",
             what,

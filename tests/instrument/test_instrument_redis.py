@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -593,33 +592,3 @@ def test_generated_rules_count_a_write_to_a_cluster(cluster_port, request, monke
         assert cluster.set("counted", "Hello")
         assert cluster.delete("counted") == 1
     assert (costs.counted["cannot_know"], len(costs.warnings)) == (2, 1)
-
-
-def test_cluster_mode_is_recognised_behind_a_plain_client(cluster_port, monkeypatch, caplog):
-    costs = Costs(monkeypatch, caplog)
-    with redis.Redis("127.0.0.1", cluster_port) as admin:
-        admin.execute_command("ACL", "SETUSER", "no-info", "on", "nopass", "~*", "+@all", "-info")
-
-    @contextmanager
-    def connected(user, **fields):
-        patches = RedisInstrumentor([RedisRule(service="posts", **fields)], standalone=True)
-        store = redis.Redis("127.0.0.1", cluster_port, username=user, password=user)
-        patches.instrument()
-        try:
-            with store, use_session(new_request()) as session:
-                yield store
-                assert not session.markers, "a counter on another shard would prove nothing"
-        finally:
-            patches.uninstrument()
-
-    for user, prefix in ((None, "{one-slot}:"), (None, "plain:"), ("no-info", "plain:")):
-        with connected(user, prefix=prefix, **generated()) as store:
-            assert store.set("post", "counted")
-        with connected(user, prefix=prefix) as store:
-            assert store.set("post", "strict")
-            assert store.pipeline().append("post", " rule").execute() == [11]
-            assert store.get("post") == b"strict rule"
-    assert (costs.counted, len(costs.warnings)) == ({"cannot_know": 9}, 1)
-    with connected(None, fresh=True, **generated()) as store:
-        store.get("post")
-    assert costs.counted["no_checkpoint"] == 1

@@ -83,6 +83,7 @@ def test_without_markers_the_monitors_judge(
     [
         (Finding.STALE, "read is stale at a.py  reads posts"),
         (Finding.REFUSED, "write would be refused at a.py"),
+        (Finding.UNTRACKED, "write is untracked at a.py"),
     ],
 )
 def test_all_findings_are_counted_and_ever_fewer_logged(sent, caplog, finding, text):
