@@ -24,6 +24,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from support.redis_users import as_user, user_options
 
 # Nothing that depends on the speed of the machine: no deadline, no complaint about slowness.
 _UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
@@ -134,7 +135,17 @@ class RedisServer:
 
     @property
     def url(self) -> str:
-        """Where clients find it."""
+        """The URL of an application, without administrative and dangerous commands."""
+        return as_user("app", self.admin_url)
+
+    @property
+    def monitor_url(self) -> str:
+        """The URL of a monitor, which may only read the markers."""
+        return as_user("monitor", self.admin_url)
+
+    @property
+    def admin_url(self) -> str:
+        """The URL with which a test prepares or breaks the server."""
         return f"redis://127.0.0.1:{self.port}/0"
 
 
@@ -159,6 +170,7 @@ def _start_redis(program: str, directory: Path) -> tuple[subprocess.Popen[str], 
             listener.bind(("127.0.0.1", 0))
             port = listener.getsockname()[1]
         options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory)]
+        options += user_options()
         process = subprocess.Popen(
             [program, *options, "--save", "", "--appendonly", "no", "--daemonize", "no"],
             stdin=subprocess.DEVNULL,

@@ -48,7 +48,7 @@ clients = ["celery", "rq", "confluent-kafka", "aiokafka", "threads"]
 async def environment(redis_server, rendezvous_server, tmp_path):
     kafka = confluent_kafka.Producer({"test.mock.num.brokers": 1, "log_level": 0})
     (broker,) = kafka.list_topics(timeout=30).brokers.values()
-    with Redis.from_url(redis_server.url) as queues:
+    with Redis.from_url(redis_server.admin_url) as queues:
         queues.flushdb()
     is_over = threading.Event()
 
@@ -67,7 +67,7 @@ async def environment(redis_server, rendezvous_server, tmp_path):
             **os.environ,
             "PRIMARY": store.server("eu").url,
             "REPLICA": store.server("us").url,
-            "BROKER": redis_server.url,
+            "BROKER": redis_server.admin_url,
             "KAFKA": f"{broker.host}:{broker.port}",
             "RENDEZVOUS_AUTO_RULES": str(tmp_path / "rules.toml"),
             "RENDEZVOUS_COOKIE_SECRET": "only for this test",

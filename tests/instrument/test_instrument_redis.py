@@ -69,8 +69,9 @@ def instrumentor(rendezvous_server: TestServer) -> Iterator[RedisInstrumentor]:
 
 @pytest.fixture
 def store(redis_server: Any, instrumentor: RedisInstrumentor) -> Iterator[redis.Redis]:
+    with redis.Redis.from_url(redis_server.admin_url) as admin:
+        admin.flushdb()
     with redis.Redis.from_url(redis_server.url, decode_responses=True) as store:
-        store.flushdb()
         yield store
 
 
@@ -86,7 +87,7 @@ def test_outside_of_a_request_nothing_happens(
     assert store.set("post:1", "Hello")
     assert store.get("post:1") == "Hello"
     assert store.pipeline().set("post:1", "Hello").get("post:1").execute() == [True, "Hello"]
-    assert store.keys() == ["post:1"]
+    assert list(store.scan_iter()) == ["post:1"]
     assert not rendezvous_server.calls
 
 

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 import redis
 from support.generated_rules import Costs, generated
+from support.redis_users import APPLICATION
 from support.waiting import until
 
 from rendezvous_raft import DeadlineExceeded
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("redis_server")]
 
 HOST = "127.0.0.1"
 PREFIXES = ["plain:", "{one-slot}:"]
-USER = ("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@dangerous", "+info")
+USER = ("ACL", "SETUSER", "app", "on", "nopass", *APPLICATION.split())
 
 
 class Cluster:

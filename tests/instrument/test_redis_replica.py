@@ -18,6 +18,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from support.generated_rules import Costs, generated
 from support.redis_markers import marked
+from support.redis_users import user_options
 from support.retained import assert_retries_keep_no_request
 from support.waiting import until_sync
 
@@ -56,19 +57,23 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("redis-replica")]
 
 SHOP = RedisRule(service="shop", regions=["eu", "us"], timeout=0.02)
 HOST = "127.0.0.1"
+APP = {"username": "app", "password": "any"}
+OWN_CALLS = "+keys +sort +flushdb +flushall"
+"""The dangerous commands that the applications of these tests call themselves."""
 
 
 class Servers:
     def __init__(self, ports, nowhere, runner):
         self.ports, self._nowhere, self._runner = ports, nowhere, runner
-        self.primary, self.replica = (redis.Redis(HOST, port) for port in ports)
+        self.primary, self.replica = (redis.Redis(HOST, port, **APP) for port in ports)
+        self.admins = [redis.Redis(HOST, port) for port in ports]
 
     def pause(self):
         self.resume()
-        self.replica.replicaof(HOST, self._nowhere)
+        self.admins[1].replicaof(HOST, self._nowhere)
 
     def resume(self):
-        self.replica.replicaof(HOST, self.ports[0])
+        self.admins[1].replicaof(HOST, self.ports[0])
         with suppress():
             self.primary.set("rendezvous:now", now := str(time.time_ns()).encode())
             until_sync(
@@ -85,7 +90,8 @@ class Servers:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory, redis_server):
-    both = [RedisServer(tmp_path_factory.mktemp("redis")) for _ in range(2)]
+    options = user_options(OWN_CALLS)
+    both = [RedisServer(tmp_path_factory.mktemp("redis"), options=options) for _ in range(2)]
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     with runner, socket.socket() as nowhere, ExitStack() as stack:
         nowhere.bind((HOST, 0))
@@ -93,7 +99,7 @@ def running(tmp_path_factory, redis_server):
             runner.run(server.start())
             stack.callback(lambda server=server: runner.run(server.stop()))
         servers = Servers([one.port for one in both], nowhere.getsockname()[1], runner)
-        with servers.primary, servers.replica:
+        with servers.primary, servers.replica, servers.admins[0], servers.admins[1]:
             yield servers
 
 
@@ -125,7 +131,7 @@ def connect(request, servers):
     stores = []
 
     def connect(index=0, **options):
-        stores.append(request.param(host=HOST, port=servers.ports[index], **options))
+        stores.append(request.param(host=HOST, port=servers.ports[index], **APP | options))
         return stores[-1]
 
     yield connect
@@ -427,7 +433,7 @@ def test_another_shard_does_not_wait(servers, instrument, redis_server):
 def test_markers_do_not_grow_with_writes_or_connections(servers, instrument):
     client = instrument()
     for _ in range(50):
-        with client.request(), redis.Redis(HOST, servers.ports[0]) as own_connection:
+        with client.request(), redis.Redis(HOST, servers.ports[0], **APP) as own_connection:
             own_connection.incr("a")
             with pytest.raises(redis.DataError):
                 own_connection.set("a", None)
@@ -472,9 +478,9 @@ def test_a_horizon_of_a_clock_that_was_ahead_covers_no_new_counter(
 
 def test_a_write_that_a_failover_has_lost_is_not_covered_by_the_next(servers, instrument):
     servers.pause()
-    with instrument().request(), redis.Redis(HOST, servers.ports[1]) as promoted:
+    with instrument().request(), redis.Redis(HOST, servers.ports[1], **APP) as promoted:
         servers.primary.set("a", "lost")
-        servers.replica.replicaof("no", "one")
+        servers.admins[1].replicaof("no", "one")
         promoted.set("b", 1)
         assert len(current_context().lineage.markers) == 2
         with pytest.raises(DeadlineExceeded):
@@ -502,14 +508,14 @@ def test_without_a_node_the_markers_decide_and_the_read_is_counted(
 def test_a_refused_marker_is_written_later(servers, connect, instrument, rendezvous_server, caplog):
     servers.primary.set("a", 1)
     store, before = connect(), failed_markers().get("shop", 0)
-    servers.primary.config_set("maxmemory", 1)
+    servers.admins[0].config_set("maxmemory", 1)
     try:
         with instrument().request():
             assert servers.finish(store.delete("a")) == 1
             assert servers.finish(store.get("a")) is None
         assert_retries_keep_no_request()
     finally:
-        servers.primary.config_set("maxmemory", 0)
+        servers.admins[0].config_set("maxmemory", 0)
     assert failed_markers()["shop"] == before + 1
     assert "maxmemory" in caplog.text
     (branch,) = rendezvous_server.open_branches()
@@ -530,9 +536,9 @@ def test_a_lost_connection_leaves_no_branch_without_a_marker(
     servers, instrument, rendezvous_server
 ):
     options = {"single_connection_client": True, "retry_on_error": [redis.ConnectionError]}
-    with instrument().request(), redis.Redis(HOST, servers.ports[0], **options) as store:
+    with instrument().request(), redis.Redis(HOST, servers.ports[0], **APP, **options) as store:
         store.incr("a")
-        servers.primary.client_kill_filter(_id=store.client_id())
+        servers.admins[0].client_kill_filter(_id=store.client_id())
         assert store.incr("a") == 2
     markers = rendezvous_server.open_branches()
     with suppress():
@@ -574,8 +580,8 @@ def test_a_replica_is_still_late_after_a_flush_without_info(
         lambda **fields: Origin(**fields | {"is_copy": False}),
     )
     rights = ["on", ">secret", "~*", "+@all", "-info"]
-    servers.primary.execute_command("ACL", "SETUSER", "without-info", *rights)
-    request.addfinalizer(lambda: servers.primary.acl_deluser("without-info"))
+    servers.admins[0].execute_command("ACL", "SETUSER", "without-info", *rights)
+    request.addfinalizer(lambda: servers.admins[0].acl_deluser("without-info"))
     store, client = connect(username="without-info", password="secret"), instrument()  # noqa: S106
     with client.request():
         servers.finish(store.set("a", 1))
@@ -598,14 +604,14 @@ def test_a_replica_is_still_late_after_a_flush_without_info(
 def test_a_read_is_counted_if_only_an_id_says_that_its_server_is_foreign(
     servers, connect, instrument, monkeypatch, caplog, request
 ):
-    for server in (servers.primary, servers.replica):
-        server.execute_command("ACL", "SETUSER", "app", "on", ">app", "~*", "+@all", "-info")
-        request.addfinalizer(lambda server=server: server.acl_deluser("app"))
+    for server in servers.admins:
+        server.execute_command("ACL", "SETUSER", "blind", "on", ">blind", "~*", "+@all", "-info")
+        request.addfinalizer(lambda server=server: server.acl_deluser("blind"))
     servers.primary.set(SHOP.prefix + counters.ORIGIN, "0123456789")
     servers.pause()
     servers.primary.flushall()
     monkeypatch.setattr(redis_markers, "_nameless_origins", {})  # as in a new process
-    login = dict.fromkeys(("username", "password"), "app")
+    login = dict.fromkeys(("username", "password"), "blind")
     primary, replica = connect(0, **login), connect(1, **login)
     costs = Costs(monkeypatch, caplog)
     instrument()
@@ -806,10 +812,10 @@ def test_a_fresh_read_is_counted_while_the_primary_takes_no_write(
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0.05)
     costs, replica = Costs(monkeypatch, caplog), connect(1)
     instrument(**generated())
-    servers.primary.client_pause(600_000, all=False)
+    servers.admins[0].client_pause(600_000, all=False)
     try:
         with fresh():
             assert servers.finish(replica.get("key")) is None
     finally:
-        servers.primary.client_unpause()
+        servers.admins[0].client_unpause()
     assert (costs.counted, costs.pauses) == ({"no_checkpoint": 1}, 0)

@@ -92,7 +92,7 @@ def test_readers_belong_to_the_request_of_the_service_that_has_written(
     tmp_path.joinpath("edge.toml").write_text(RULES + EDGE_RULES, encoding="utf-8")
     tmp_path.joinpath("rules.toml").write_text(RULES, encoding="utf-8")
     for name, text in {"edge": EDGE, "fastapi_app": FASTAPI, "django_app": DJANGO}.items():
-        program = text.replace("STORE", redis_server.url)
+        program = text.replace("STORE", redis_server.admin_url)
         tmp_path.joinpath(f"{name}.py").write_text(program, encoding="utf-8")
 
     def runner(rules: str) -> list[str]:

@@ -140,7 +140,7 @@ def test_a_pool_of_processes_can_use_the_clients(directory: Path, method: str) -
 def test_the_workers_of_celery_can_use_the_clients(
     directory: Path, redis_server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("REDIS", redis_server.url)
+    monkeypatch.setenv("REDIS", redis_server.admin_url)
     (directory / "tasks.py").write_text(CELERY, encoding="utf-8")
     command = [sys.executable, "-m", "celery", "--app", "tasks", "worker", "--concurrency", "2"]
     with subprocess.Popen(command, cwd=directory) as worker:

@@ -169,7 +169,7 @@ def test_sns_and_sqs_carry_the_context(raw: str, monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_redis_stream_carries_the_context(redis_server: Any) -> None:
-    with redis.Redis.from_url(redis_server.url) as store, use_context(CONTEXT):
+    with redis.Redis.from_url(redis_server.admin_url) as store, use_context(CONTEXT):
         store.xadd("carrier", {"post": "1", **context_fields()})
         ((_, entries),) = store.xread({"carrier": 0})
     ((_, fields),) = entries

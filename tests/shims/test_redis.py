@@ -19,9 +19,9 @@ from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoPermissionError
 from redis.retry import Retry
+from support.ordinary_stores import RedisStore
 
 from rendezvous_raft import Client
-from rendezvous_raft.lab.stores.redis import RedisStore
 from rendezvous_raft.monitor.probes.redis import RedisProbe
 from rendezvous_raft.monitor.settings import RedisProbeConfig
 from rendezvous_raft.protocol.markers import MARKER_TTL_S, Layout, marker_key, stream_key
@@ -43,7 +43,7 @@ class TestMarkers(FeedContract, MarkerContract):
 
     async def test_a_marker_is_found_in_its_last_second(self, store: RedisStore) -> None:
         async with (
-            redis.asyncio.Redis.from_url(store.server("eu").url) as primary,
+            redis.asyncio.Redis.from_url(store.url("eu")) as primary,
             probe_in(store, "eu") as probe,
         ):
             await store.write("k", b"data", "b1")
@@ -141,7 +141,7 @@ class Writers:
 @pytest.fixture(params=[False, True], ids=["sync", "asyncio"])
 async def writers(request, redis_server, rendezvous_server):
     async with AsyncExitStack() as stack:
-        admin = stack.enter_context(redis.Redis.from_url(redis_server.url))
+        admin = stack.enter_context(redis.Redis.from_url(redis_server.admin_url))
         stack.callback(admin.config_set, "min-replicas-to-write", 0)
         yield Writers(stack, redis_server.port, admin, rendezvous_server, request.param)
 
@@ -234,7 +234,7 @@ async def test_the_feed_reads_any_entries(redis_server, protocol):
             if name in ("b100", "b800"):
                 entries.xadd(stream_key(service), {"branch": b"\xff"})
         await entries.execute()
-    probe, found = RedisProbe([f"{redis_server.url}?protocol={protocol}"]), []
+    probe, found = RedisProbe([f"{redis_server.monitor_url}?protocol={protocol}"]), []
     async with aclosing(probe.follow(probe.endpoints[0], service)) as feed:
         while len(found) < len(expected):
             found += [one for one in await anext(feed) if one.isascii()]
@@ -307,14 +307,15 @@ def test_a_write_may_be_executed_although_redis_rejects_its_repetition(
     """redis-py repeats a transaction if the connection is lost, unless it watches a key."""
     client = rendezvous_server.client("eu")
     retry = Retry(NoBackoff(), 1)
-    with redis.Redis.from_url(redis_server.url, retry=retry) as store, client.request():
+    admin = redis.Redis.from_url(redis_server.admin_url)
+    with admin, redis.Redis.from_url(redis_server.url, retry=retry) as store, client.request():
         transaction = store.pipeline()
         parse_response = transaction.parse_response
 
         def lose_the_connection(*arguments: Any, **options: Any) -> None:
             transaction.parse_response = parse_response
             parse_response(*arguments, **options)
-            store.config_set("min-replicas-to-write", 1)  # the server refuses writes from now on
+            admin.config_set("min-replicas-to-write", 1)  # the server refuses writes from now on
             raise redis.ConnectionError("lost")
 
         if is_watching:
@@ -326,7 +327,7 @@ def test_a_write_may_be_executed_although_redis_rejects_its_repetition(
             with pytest.raises((redis.WatchError, redis.ResponseError)) as caught:
                 posts.execute(transaction.set("shim:8", "text"))
         finally:
-            store.config_set("min-replicas-to-write", 0)
+            admin.config_set("min-replicas-to-write", 0)
         (branch_id,) = rendezvous_server.open_branches("posts")
         assert store.get(marker_key(branch_id))
         assert caught.value.__notes__ == [UNKNOWN.format(branch_id)]
@@ -361,8 +362,8 @@ async def test_monitors_of_the_original_find_the_writes(redis_server: Any, layou
 async def test_the_program_of_the_guide_runs(
     redis_server: Any, rendezvous_server: TestServer
 ) -> None:
-    own = {'"10.0.1.20"': f"port={redis_server.port}", '["eu", "us"]': '["eu"]'}
-    url = redis_server.url
+    own = {'Redis("10.0.1.20")': f"Redis.from_url({redis_server.url!r})", '["eu", "us"]': '["eu"]'}
+    url = redis_server.monitor_url
     printed = await run_guide(
         "redis", rendezvous_server, service="catalog", endpoint=url, replaced=own
     )

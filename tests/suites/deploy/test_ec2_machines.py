@@ -56,7 +56,9 @@ def config(tmp_path: Path, redis_server: Any) -> Path:
     """The example for one machine, with two monitors in one region."""
     build = ["-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", str(tmp_path), str(ROOT)]
     subprocess.run([sys.executable, *build], check=True)
-    (tmp_path / "watches.toml").write_text(WATCHES.format(url=redis_server.url), encoding="utf-8")
+    (tmp_path / "watches.toml").write_text(
+        WATCHES.format(url=redis_server.admin_url), encoding="utf-8"
+    )
     text = (ROOT / "deploy/aws/local.toml").read_text(encoding="utf-8")
     text = text.replace("../../dist/", "").replace(
         'name = "eu"', 'name = "eu"\nwatches = "watches.toml"'

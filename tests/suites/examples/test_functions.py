@@ -108,7 +108,7 @@ def test_senders_and_receivers_of_the_guide(
     sqs, events = boto3.client("sqs"), boto3.client("events")
     queue = sqs.create_queue(QueueName="posts")["QueueUrl"]
     client = rendezvous_server.client("us")
-    with client.request(), redis.Redis.from_url(redis_server.url) as store:
+    with client.request(), redis.Redis.from_url(redis_server.admin_url) as store:
         client.register_branch("post-storage", regions=["us"])
         defined(QUEUES, "send_to_queue")(sqs, queue, "post 1")
         store.delete("posts")
@@ -158,7 +158,7 @@ def test_the_reader_reads_what_the_writer_has_written(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Two databases of one Redis take the place of the regions."""
-    eu, us = (redis_server.url.replace("/0", f"/{number}") for number in (1, 2))
+    eu, us = (redis_server.admin_url.replace("/0", f"/{number}") for number in (1, 2))
     sqs = boto3.client("sqs")
     monkeypatch.setenv("QUEUE", sqs.create_queue(QueueName="posts")["QueueUrl"])
     monkeypatch.setenv("STORE", eu)
