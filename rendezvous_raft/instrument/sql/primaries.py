@@ -95,6 +95,8 @@ class Visit:
     """When it gets a new budget, if it has run out of time here."""
     failed_proofs: int = 0
     next_proof_s: float = 0.0
+    worked_s: float = 0.0
+    """How long its moved queries have run there."""
     witnesses: dict[str, Witness] = field(default_factory=dict)
     """By `Twin.identity`. What one twin has found holds for all twins to that server."""
 

@@ -200,7 +200,9 @@ class Move:
         try:
             with twin.within(self._step_s() + ATTEMPT_S_MIN):
                 await lookout.wait(rules, None, is_lazy=False)
-            watch = progress.while_working(twin, deadline_s=self._deadline_s, step_s=ATTEMPT_S_MIN)
+            watch = progress.while_working(
+                twin, route.visit(_request()), deadline_s=self._deadline_s, step_s=ATTEMPT_S_MIN
+            )
             with watch, suppress():
                 is_sent = True
                 result = await self._read(twin, send, streams=streams)

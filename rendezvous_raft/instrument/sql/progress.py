@@ -4,6 +4,9 @@ The connection of the query is silent in both cases. TCP notices only a dead hos
 frozen server, a proxy without its server, nor a lock that the reading request itself holds. So a
 second connection asks the primary, at growing intervals, whether it still works on the query. Each
 yes extends the twin's time limit. A query that ends before the first question costs nothing.
+
+The intervals grow over all queries of a request, so a report with many slow queries asks no more
+often than one long query does.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from rendezvous_raft.instrument.sql.primaries import Visit
 from rendezvous_raft.instrument.sql.twins import Limit, Twin, unpatched
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
@@ -22,6 +26,8 @@ from rendezvous_raft.tracking.flavors import run_now
 
 INTERVAL_S_MAX = 10.0
 """The longest pause between two questions."""
+GROWTH = 3
+"""A pause lasts so many times as long as the primary has worked for the request."""
 ANSWER_STEPS = 2
 """The time for a question: one step to connect, and one to answer."""
 POOLED_ANSWER_STEPS = 10
@@ -39,26 +45,32 @@ _is_full = re.compile(r"(?i)too many c|connection slots|max_(user_|client_)?conn
 
 
 @contextmanager
-def while_working(twin: Twin, *, deadline_s: float, step_s: float) -> Generator[None]:
+def while_working(twin: Twin, visit: Visit, *, deadline_s: float, step_s: float) -> Generator[None]:
     """Breaks the connection of a twin unless its server works on the query of the block.
 
     Args:
         twin: The connection.
+        visit: What the request knows about that server.
         deadline_s: When the request's time for waiting ends. A query may wait for a lock till then.
         step_s: The time that a healthy server needs at most for a trivial statement.
     """
     now_s = clock.monotonic()
     answer_s = step_s * (POOLED_ANSWER_STEPS if twin.is_pooled else ANSWER_STEPS)
-    first_s = max(deadline_s - now_s - answer_s, step_s)
+    first_s = max(deadline_s - now_s - answer_s, step_s, _pause_s(visit.worked_s))
     with twin.within(first_s + answer_s) as limit:
-        questions = _Questions(twin, limit, now_s, deadline_s, step_s, answer_s)
+        questions = _Questions(twin, limit, now_s - visit.worked_s, deadline_s, step_s, answer_s)
         limit.alarm = now_s + first_s, questions.start
         try:
             yield
+            visit.worked_s += clock.monotonic() - now_s
         finally:
             limit.alarm = None
             if questions.in_flight is not None:
                 questions.in_flight.cancel()
+
+
+def _pause_s(worked_s: float) -> float:
+    return min(GROWTH * worked_s, INTERVAL_S_MAX)
 
 
 @dataclass(slots=True)
@@ -68,6 +80,7 @@ class _Questions:
     twin: Twin
     limit: Limit
     began_s: float
+    """When the query began, less the time of the request's earlier queries."""
     deadline_s: float
     step_s: float
     answer_s: float
@@ -87,7 +100,9 @@ class _Questions:
             is_working = bool(_is_full(str(error)))
         now_s = clock.monotonic()
         if is_working:
-            next_s = now_s + min(now_s - self.began_s, INTERVAL_S_MAX)
+            next_s = now_s + _pause_s(now_s - self.began_s)
+            if self.twin.is_blocked and now_s < self.deadline_s:
+                next_s = min(next_s, self.deadline_s)
             self.limit.deadline_s, self.limit.alarm = next_s + self.answer_s, (next_s, self.start)
         else:
             self.limit.deadline_s = now_s
