@@ -438,8 +438,23 @@ async def test_doctor_runs_all_steps_with_each_library(store, monkeypatch):
     await command(*STANDALONE, *urls)
     lines = (await command("doctor", "--timeout", "60", *urls)).splitlines()[2:]
     libraries = ", ".join([f"django+{drivers[0]}", *(f"sqlalchemy+{one}" for one in drivers)])
-    assert [line.startswith("ok") and libraries in line for line in lines] == [True] * 4, lines
-    assert "moves to the primary" in lines[-1]
+    assert [line.startswith("ok") and libraries in line for line in lines[:3]] == [True] * 3, lines
+    moved = libraries if store.name == "postgres" else "django+pymysql"
+    assert lines[3].startswith("ok")
+    assert f"moves to the primary [{moved}]" in lines[3]
+    warnings = [bool(re.match(r"warning.*REPEATABLE READ.*\[sqlalchemy", one)) for one in lines[4:]]
+    assert warnings == ([] if store.name == "postgres" else [True]), lines
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_doctor_warns_of_a_default_isolation_at_which_no_read_moves(store, monkeypatch):
+    monkeypatch.setattr(report, "MAPPERS", ("sqlalchemy",))
+    monkeypatch.setattr(DATABASES[store.name], "drivers", {"psycopg2": "psycopg2"})
+    urls = await as_application(store)
+    level = "default_transaction_isolation = 'repeatable read'"
+    await administer(store, f"ALTER ROLE shopper SET {level}")
+    said = await command("doctor", "--timeout", "60", *urls)
+    assert re.search("warning.*only at READ COMMITTED; at REPEATABLE READ, the default", said)
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)

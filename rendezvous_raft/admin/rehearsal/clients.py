@@ -14,6 +14,7 @@ from uuid import uuid4
 
 from rendezvous_raft.instrument.ordered import checkpoint
 from rendezvous_raft.instrument.rule import Rule
+from rendezvous_raft.instrument.sql.dialects import MYSQL, POSTGRES
 from rendezvous_raft.monitor.driver_options import connect_arguments
 from rendezvous_raft.monitor.primaries import TIMEOUT_S, is_replica_set, marker_table
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_PREFIX, MARKER_TABLE
@@ -63,25 +64,35 @@ def connect(
         runs = [_with_sqlalchemy(driver, dialect, one, stack, finish) for one in options]
     else:
         runs = [_with_driver(module, one, stack, finish) for one in options]
-    return [_Sql(run, servers[0].kind, rule) for run in runs]
+    return [SqlClient(run, servers[0].kind, rule) for run in runs]
 
 
-class _Sql:
+class SqlClient:
+    """The `Client` for PostgreSQL and MySQL."""
+
     def __init__(self, run: _Run, kind: str, rule: Rule) -> None:
         self._run, self._is_mysql, self._table = run, kind == "mysql", marker_table(kind, rule)
         run("SELECT 1")  # mappers connect on first use
 
     def write(self) -> None:
+        """See `Client.write`."""
         nothing = "SELECT '' FROM (SELECT 1) AS one WHERE 1 = 0"
         self._run(f"INSERT INTO {self._table} (branch_id) {nothing}")
 
     def shows(self, branch_id: str) -> bool:
+        """See `Client.shows`."""
         return bool(self._run(f"SELECT 1 FROM {self._table} WHERE branch_id = '{branch_id}'"))
 
     def answerer(self) -> object:
+        """See `Client.answerer`."""
         # These bits are the id of the server and its start. A query of @@server_id never moves.
         name = "UUID_SHORT() >> 24" if self._is_mysql else "pg_postmaster_start_time()"
         return self._run(f"SELECT {name}, count(*) FROM {self._table} WHERE branch_id = ''")[0][0]
+
+    def isolation(self) -> str:
+        """Returns the level of a transaction that names none, such as READ COMMITTED."""
+        rows = self._run((MYSQL if self._is_mysql else POSTGRES).isolation)
+        return str(rows[0][-1]).upper().replace("-", " ")
 
 
 class _Redis:

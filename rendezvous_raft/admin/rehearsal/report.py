@@ -141,6 +141,13 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         pair = json.dumps([servers[0].address, server.address])
         advice = f"add `pairs = [{pair}]` to the rule, or extend its list"
         return Finding("warning", service, f"{detail} {waits}", advice)
+    if verdict is Verdict.ONLY_READ_COMMITTED:
+        detail = (
+            f"a late read of {name} moves to the primary only at READ COMMITTED; at {cause}, the"
+            " default there, it"
+        )
+        advice = 'give the replica\'s engine isolation_level="READ COMMITTED", unless it has that'
+        return Finding("warning", service, f"{detail} {waits}", advice)
     database, create = DATABASES[server.kind], creation_command(server.kind, for_cluster=False)
     rights = database.reader_rights if step is Step.LOOK else database.writer_rights
     why = explain(service, cause, rights=rights, create=create)

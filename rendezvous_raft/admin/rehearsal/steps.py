@@ -15,9 +15,9 @@ from contextlib import ExitStack, contextmanager
 from enum import StrEnum, auto
 from logging.handlers import BufferingHandler
 from pkgutil import resolve_name
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
-from rendezvous_raft.admin.rehearsal.clients import Client, connect
+from rendezvous_raft.admin.rehearsal.clients import Client, SqlClient, connect
 from rendezvous_raft.admin.trial import POLL_INTERVAL_S
 from rendezvous_raft.client.evidence import Reason, reads_without_evidence
 from rendezvous_raft.context import Session, use_session
@@ -56,6 +56,8 @@ class Verdict(StrEnum):
     """The replica has not shown the marker in time."""
     ONLY_WRITERS = auto()
     """A read moves only in a process that has written."""
+    ONLY_READ_COMMITTED = auto()
+    """A read moves, but not in a transaction at the server's default level of isolation."""
     WAITS = auto()
     """The rule or the library never moves a read."""
 
@@ -111,9 +113,12 @@ class Rehearsal:
     def _attempt(self, step: Step, number: int, action: Callable[[int], None]) -> Outcome:
         try:
             action(number)
+        except _Fault as fault:
+            cause = one_line(fault).removeprefix("nothing was read: ")
+            return Outcome(step, number, fault.verdict, cause)
         except Exception as error:  # noqa: BLE001 - the drivers share no class of errors
             cause = one_line(error).removeprefix("nothing was read: ")
-            if not isinstance(error, RendezvousError | _Fault):
+            if not isinstance(error, RendezvousError):
                 cause = f"{type(error).__name__}: {cause}"
             return Outcome(step, number, Verdict.LATE if _is_late(error) else Verdict.FAILS, cause)
         return Outcome(step, number, Verdict.WORKS)
@@ -152,7 +157,16 @@ class Rehearsal:
             again = self._attempt(Step.MOVE, number, lambda one: self._move(one, as_writer=True))
             if again.verdict is Verdict.WORKS:
                 return Outcome(Step.MOVE, number, Verdict.ONLY_WRITERS)
+        if outcome.verdict is Verdict.WORKS and script.mapper == "sqlalchemy":
+            return self._attempt(Step.MOVE, number, self._check_isolation)
         return outcome
+
+    def _check_isolation(self, number: int) -> None:
+        """Asks for the default level. Unlike Django, SQLAlchemy reads in transactions at it."""
+        with self._application() as clients, suppress():
+            level = cast("SqlClient", clients[number]).isolation()
+        if "COMMITTED" not in level:
+            raise _Fault(level, Verdict.ONLY_READ_COMMITTED)
 
     def _move(self, number: int, *, as_writer: bool = False) -> None:
         """Reads after a write that does not exist, for which every replica is late.
@@ -246,6 +260,10 @@ class Rehearsal:
 
 class _Fault(Exception):
     """A step has had the wrong result, without an error."""
+
+    def __init__(self, cause: object, verdict: Verdict = Verdict.FAILS) -> None:
+        super().__init__(cause)
+        self.verdict = verdict
 
 
 def _is_late(error: Exception) -> bool:
