@@ -39,6 +39,7 @@ _USED_UP = (
     "the script has used up its checkpoints for this minute. If the code needs no commits after its"
     " start, put it into a `fresh()` block"
 )
+_FAILED = "the script takes no checkpoints in this minute, because the last one failed or was late"
 
 _chosen: ContextVar[tuple[str, float, float]] = ContextVar(
     "rendezvous_start", default=("", 0.0, -math.inf)
@@ -54,6 +55,7 @@ class _Allowance:
     is_first: bool
     reads: int
     wait_s: float
+    has_failed: bool = False
 
 
 class StartingRead:
@@ -92,6 +94,7 @@ class StartingRead:
             _chosen.set(("" if is_over else source.server, self.since_s, now_s + SAME_READ_S))
         if (allowance := self._allowance) is not None:
             allowance.wait_s -= max(now_s - self._began_s - FREE_S, 0.0)
+            allowance.has_failed |= self._has_failed
             allowance.reads = 0 if self._has_failed else allowance.reads - is_over
         if is_final and not has_moved:
             if self._is_counted and rules:
@@ -117,7 +120,7 @@ class StartingRead:
         if is_trusted and all(map(is_always_fresh, rules)):
             return session.began_s
         if session.is_script:
-            self._cause = _USED_UP
+            self._cause = _FAILED if allowance.has_failed else _USED_UP
         return None
 
 

@@ -277,6 +277,16 @@ def test_a_busy_command_is_quiet_while_each_read_has_its_checkpoint(replica, cos
     assert "`fresh()` block" in costs.warnings[0]
 
 
+def test_a_command_blames_a_stuck_replica_and_not_its_own_reads(replica, monkeypatch):
+    causes = []
+    monkeypatch.setattr(starts.unprotected, "count", lambda _, __, cause: causes.append(cause))
+    replica.lag_s, rule = math.inf, Rule(service="shop", **generated())
+    with starting():
+        replica.read(rule), replica.read(rule)
+    assert "lacks the write" in causes[0]
+    assert "the last one failed or was late" in causes[1]
+
+
 @pytest.mark.parametrize(
     ("lag_s", "is_down", "waited_s", "counted"),
     [(0.3, False, 2.1, 43), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],

@@ -74,6 +74,5 @@ class SharedLimits:
             return None
         return (
             f"{peer.name} {TOO_SMALL}: its state_bytes_max is {peer.state_bytes_max}, and the state"
-            f" takes about {state_bytes / 1e6:.0f} MB; give it more memory or raise that limit, and"
-            " restart it"
+            f" takes {state_bytes} bytes; give it more memory or raise that limit, and restart it"
         )
