@@ -473,8 +473,8 @@ async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatc
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
 async def test_doctor_runs_the_same_steps_with_the_rules_of_a_cluster(store, monkeypatch):
-    async def steps(*urls):  # No cluster runs, and the steps need none.
-        said = await command("doctor", "--timeout", "60", *urls, status=1)
+    async def steps(*urls, timeout="5"):  # No cluster runs, and the steps need none.
+        said = await command("doctor", "--timeout", timeout, *urls, status=1)
         return [line for line in said.splitlines() if "[django+psycopg]" in line]
 
     async def no_answer(*_):
@@ -485,7 +485,7 @@ async def test_doctor_runs_the_same_steps_with_the_rules_of_a_cluster(store, mon
     urls = await as_application(store)
     RULES.unlink()
     await command("init", "--fresh", urls_of(store)[0], urls[1])
-    assert [line.split()[0] for line in await steps(*urls)] == ["ok"] * 4
+    assert [line.split()[0] for line in await steps(*urls, timeout="60")] == ["ok"] * 4
     await administer(store, "REVOKE EXECUTE ON FUNCTION pg_backend_pid FROM PUBLIC")
     assert (await steps(urls_of(store)[0], urls[1]))[-1].startswith("failed")
     assert re.match("warning.*the user of a monitor", (await steps())[-1])
