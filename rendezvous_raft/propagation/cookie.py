@@ -90,7 +90,7 @@ class BrowserCookie:
         """Returns False also if a later or a parallel response has replaced the value."""
         lines, _, has_neighbour = self._read(header)
         newest_s = lines[0].expires_s if lines else time()
-        is_newer = _verified(self.secret, token).lines[0].expires_s > newest_s
+        is_newer = any(one.expires_s > newest_s for one in _verified(self.secret, token).lines)
         return is_newer and not stamps.lost_until_s(
             header, self.secret, has_neighbour=has_neighbour
         )
