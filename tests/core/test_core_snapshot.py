@@ -11,7 +11,7 @@ import pytest
 from core_builders import Log, branch, scope
 
 from rendezvous_raft.core import snapshot
-from rendezvous_raft.core.commands import Close, CloseBranches, RegisterBranches
+from rendezvous_raft.core.commands import Close, CloseBranches, RegisterBranches, RegisterRequest
 from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answer
@@ -97,10 +97,10 @@ def test_every_kind_of_row_is_there_and_plain(log: Log) -> None:
 
 
 def test_long_orders_are_cut_into_short_rows() -> None:
-    log = Log()
+    machine = StateMachine()
     for number in range(snapshot.ROW_LENGTH + 1):
-        log.register(f"x{number}")
-    cut: list[Any] = [row[1] for row in rows(log.machine.state) if row[0] == "settled"]
+        machine.apply(RegisterRequest(CommandId(b"%d" % number), RequestId(f"x{number}"), 0))
+    cut: list[Any] = [row[1] for row in rows(machine.state) if row[0] == "settled"]
     assert [len(ids) for ids in cut] == [snapshot.ROW_LENGTH, 1]
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from chaos.benches.raft_bench import Letter, RaftBench
 from rendezvous_raft.replication.raft.rules.progress import Mode
-from rendezvous_raft.replication.raft.rules.raft import CATCH_UP_STALLED_S
 from rendezvous_raft.types import NodeName
 
 B = NodeName("b")
@@ -79,14 +78,17 @@ def test_a_transfer_goes_on_behind_a_broken_connection(bench: RaftBench) -> None
     assert (again.message["index"], again.message["offset"]) == (chunk.message["index"], 8)
 
 
-def test_what_is_sent_is_kept_until_it_is_installed_or_gets_no_further(bench: RaftBench) -> None:
+def test_what_is_sent_is_kept_until_it_is_installed_or_gets_no_further(
+    bench: RaftBench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rendezvous_raft.replication.raft.rules.raft.CATCH_UP_STALLED_S", 5)
     leader = bench["a"].raft
     (snapshot,) = leader.snapshots_in_transfer()
     assert leader.needed_after() == snapshot.index
     goes_on(bench)
     assert bench["a"].log.base_index == snapshot.index
     bench.cut("b")
-    bench.live(CATCH_UP_STALLED_S - 1)
+    bench.live(4)
     assert leader.snapshots_in_transfer() == [snapshot]
     bench.live(2)
     assert leader.snapshots_in_transfer() == []

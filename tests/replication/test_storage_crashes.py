@@ -108,6 +108,8 @@ async def test_a_disk_that_lies_is_caught(seed: int, monkeypatch: pytest.MonkeyP
     judge = Judge(seed)
     for point in points:
         await judge.judge(point)
+        if judge.failures:
+            break
     assert judge.failures
     assert all(failure.replay.startswith("--point ") for failure in judge.failures)
 
