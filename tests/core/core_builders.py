@@ -7,28 +7,33 @@ from support import builders
 from rendezvous_raft.core import groups, queries
 from rendezvous_raft.core.commands import (
     ActivateVersion,
+    AnnounceNames,
     Barrier,
+    BeginPast,
     BeginWait,
     Close,
     CloseBranches,
     Command,
     EndWait,
+    EvictRequests,
     ExpireRequests,
     JoinGroup,
     LeaveGroups,
+    LookUpBranches,
     NewBranch,
     Pulse,
     RegisterBranches,
     RegisterRequest,
     RenewMembers,
     Scope,
+    WantedBranch,
 )
 from rendezvous_raft.core.invariants import History, check_basic, check_delta
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.model import Request
 from rendezvous_raft.core.results import Applied
 from rendezvous_raft.core.snapshot import digest
-from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.protocol.limits import StateLimits, as_digits
 from rendezvous_raft.types import (
     BranchId,
     CommandId,
@@ -42,7 +47,13 @@ from rendezvous_raft.types import (
 
 R1 = RequestId("r1")
 FOREVER_MS = 10**9
+NOW_MS = 1_800_000_000_000
 branch, scope = builders.branch, builders.scope
+
+
+def ulid(time_ms: int) -> str:
+    """Returns an id that was made so long after `NOW_MS`."""
+    return as_digits(NOW_MS + time_ms) + "0" * 16
 
 
 class Log:
@@ -148,6 +159,20 @@ class Log:
             requests_max,
         )
         return self.apply(command)
+
+    def evict(self, *, idle_ms: int = 0, lost_bytes_max: int = 10**9) -> Applied:
+        return self.apply(EvictRequests(self.command_id(), idle_ms, (), 1_000, 100, lost_bytes_max))
+
+    def begin_past(self, identity: str = "1", started_ms: int = 0) -> Applied:
+        return self.apply(BeginPast(self.command_id(), identity, self.at_ms, started_ms, 0))
+
+    def announce(self, service: str, *regions: str) -> Applied:
+        names = tuple((Service(service), Region(region)) for region in regions)
+        return self.apply(AnnounceNames(self.command_id(), names))
+
+    def look_up(self, *branch_ids: str, service: str = "post") -> Applied:
+        wanted = tuple(WantedBranch(BranchId(one), R1, Service(service)) for one in branch_ids)
+        return self.apply(LookUpBranches(self.command_id(), wanted, self.at_ms))
 
     def activate(self, version: int) -> Applied:
         return self.apply(ActivateVersion(self.command_id(), version))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from dataclasses import replace
 from types import SimpleNamespace
 
 import msgpack
@@ -11,6 +13,7 @@ from core_builders import Log, branch, scope
 from rendezvous_raft.core import batches, model, queries, snapshot
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast, RegisterRequest
 from rendezvous_raft.core.past import NOTE_BYTES, Past
+from rendezvous_raft.core.sequences import InSequence, RequestOrder
 from rendezvous_raft.protocol.limits import StateLimits
 
 
@@ -175,3 +178,83 @@ def test_a_request_that_is_overdue_returns_to_its_order_with_a_close(log):
 def test_all_versions_take_the_same_ids_for_keys(log, length):
     log.apply(RegisterRequest(b"k" * length, "keyed", 0))
     assert len(log.machine.state.keyed_answers) == (length == 16)
+
+
+def size_with(*branches):
+    (log := Log()).add(branch("p"), branch("pp"), *branches)
+    return log.machine.state.bytes_of_requests
+
+
+@pytest.mark.parametrize(
+    "longer",
+    [
+        {"branch_id": "bb"},
+        {"parent_branch_id": "pp"},
+        {"locator": b"ll"},
+        {"service": "ss"},
+        {"tag": "tt"},
+        {"zone": "zz"},
+    ],
+)
+def test_each_character_of_a_branch_counts_for_the_size(longer):
+    short = branch("b", service="s", tag="t", zone="z", parent="p", locator=b"l")
+    assert size_with(replace(short, **longer)) == size_with(short) + 1
+
+
+def test_regions_count_once_for_their_names_and_for_each_branch_for_its_closes():
+    def costs(*regions):
+        first = size_with(branch("a", *regions))
+        return first, size_with(branch("a", *regions), branch("b", *regions)) - first
+
+    (short, _), (one, again), (two, both_again) = costs("e"), costs("eu"), costs("eu", "us")
+    assert (one - short, both_again - again) == (1, 8)
+    assert two - one > model.REGION_BYTES + sys.getsizeof("us")
+
+
+@pytest.mark.parametrize(
+    ("place", "counts", "names"), [(0, (0, 2, 1), "bcd"), (1, (1, 0, 1), "ad")]
+)
+def test_a_registration_that_leaves_a_batch_keeps_the_places_of_the_others(place, counts, names):
+    three = [
+        SimpleNamespace(request_id=ids, branches=[branch(one, tag=one) for one in ids])
+        for ids in ("a", "bc", "d")
+    ]
+    merged = batches.merge(b"c", three, at_ms=0, caller="", bytes_max=1_000)
+    (log := Log()).apply(rest := batches.without(merged, place))
+    assert (rest.counts, log.machine.revision) == (counts, 3)
+    assert [(one.branch_id, one.tag) for one in log.machine.state.branches.values()] == [
+        (name, name) for name in names
+    ]
+
+
+def test_a_wait_may_examine_only_the_oldest_open_branches():
+    (log := Log()).add(branch("a", "us"), branch("b", "eu"), branch("c", "eu"))
+    state, asked = log.machine.state, scope(region="eu")
+    found = queries.open_in_scope(state, log.request(), asked, examined_max=2)
+    assert [one.branch_id for one in found] == ["b"]
+
+
+def test_each_write_forgets_two_old_answers():
+    log = Log(StateLimits(answer_ttl_ms=10))
+    for name in "abcde":
+        log.register(name)
+    counts = [len(log.machine.state.answers) for _ in map(log.pulse, (9, 1, 0, 0, 0))]
+    assert counts == [6, 7, 6, 5, 5]
+
+
+@pytest.mark.parametrize(
+    "sequences", [[], [1], [3, 4, 7, 8, 9], [1, 2, 13, 16, 17, 400], [40, 41, 44, 52, 56]], ids=str
+)
+def test_an_order_is_read_from_any_position_across_its_gaps(monkeypatch, sequences):
+    for name in "BLOCK_LEN", "ID_BLOCK_LEN":
+        monkeypatch.setattr(f"rendezvous_raft.core.sequences.{name}", 4)
+    branches, requests = InSequence(), RequestOrder()
+    items = [SimpleNamespace(sequence=one, request_id=one) for one in [*sequences, 999]]
+    for item in items:
+        branches.add(item)
+        requests.add(item)
+    assert branches.remove(items[-1]) == (not sequences) == (not branches)
+    requests.remove(items[-1])
+    for at in range(60):
+        assert [one.sequence for one in branches.after(at)] == [n for n in sequences if n > at]
+        assert list(requests.around(at)) == [n for n in sequences if n >= at - at % 4]

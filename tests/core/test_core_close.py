@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from core_builders import Log, branch
 
-from rendezvous_raft.core.commands import Close
+from rendezvous_raft.core import model, queries
+from rendezvous_raft.core.commands import Close, CloseBranches, RegisterBranches
 from rendezvous_raft.core.events import BranchClosed, RequestSettled
-from rendezvous_raft.core.model import UNCOUNTED_MAX
 from rendezvous_raft.core.queries import branch_status
 from rendezvous_raft.core.results import Applied, BranchesClosed, CloseOutcome
 from rendezvous_raft.types import BranchId, Region, RequestId, Service, Status, Tag
@@ -205,9 +205,35 @@ def test_the_work_for_many_branches_does_not_grow_with_their_regions() -> None:
     assert (state.open_by_region, counts.writes) == ({}, 200)
 
 
-def test_more_combinations_of_regions_than_wait_to_be_counted() -> None:
+def test_more_combinations_of_regions_than_wait_to_be_counted(monkeypatch) -> None:
+    monkeypatch.setattr(model, "UNCOUNTED_MAX", 4)
     log = Log()
-    for i in range(UNCOUNTED_MAX + 50):
-        log.add(branch(BranchId(f"b{i}"), "eu", f"region-{i}"))
-        log.close_many(Close(BranchId(f"b{i}"), Region(f"region-{i}")))
-    assert log.machine.state.open_by_region == {"eu": UNCOUNTED_MAX + 50}
+    for i in range(20):
+        # The checks of `Log` would count everything after each command.
+        new, close = branch(f"b{i}", "eu", f"region-{i}"), Close(f"b{i}", f"region-{i}")
+        log.machine.apply(RegisterBranches(b"r%d" % i, "r1", (new,), 0))
+        log.machine.apply(CloseBranches(b"c%d" % i, (close,), 0))
+        assert len(log.machine.state._uncounted) <= 4
+    assert log.machine.state.open_by_region == {"eu": 20}
+
+
+def test_a_branch_remembers_its_writer_and_each_caller_that_closed_it() -> None:
+    log = Log()
+    log.apply(RegisterBranches(log.command_id(), "r1", (branch("b", *"pqrst"),), 0, "writer"))
+    for region, caller in zip("pqrs", ["one", "", "two", "one"], strict=True):
+        log.apply(CloseBranches(log.command_id(), (Close("b", region),), 0, caller))
+    state = log.machine.state
+    found = state.branches["b"]
+    assert (found.writer, found.ended_by, state.version) == ("writer", ("one", "two"), 5)
+    statuses = [queries.branch_status(found, slot).value for slot in range(5)]
+    assert statuses == ["closed"] * 4 + ["open"]
+
+
+@pytest.mark.parametrize(
+    ("new", "bits"),
+    [(branch("b", *"pqr"), [0, 1, 2, 4, 0, 7]), (branch("b"), [1, 0, 0, 0, 0, 1])],
+)
+def test_a_close_refers_to_the_bits_of_its_regions(new, bits) -> None:
+    (log := Log()).add(new)
+    closes = [Close("b", region) for region in ("", *"pqrs")] + [Close("b", all_regions=True)]
+    assert list(map(log.machine.state.branches["b"].bits_of, closes)) == bits

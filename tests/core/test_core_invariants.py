@@ -37,6 +37,7 @@ def state() -> State:
     log.register("r3")
     log.begin_wait("w", scope(zone=""))
     log.join("m", service="post")
+    log.machine.state.numbers["n1"] = 1
     return log.machine.state
 
 
@@ -140,6 +141,26 @@ def estimate(state: State) -> None:
     state.bytes_of_requests += 1
 
 
+def request_count(state: State) -> None:
+    state.request_count += 1
+
+
+def sequence(state: State) -> None:
+    state.requests[R1].sequence = 9
+
+
+def hiding(state: State) -> None:
+    state.leases_hiding.clear()
+
+
+def by_request(state: State) -> None:
+    state.leases_by_request.clear()
+
+
+def announced(state: State) -> None:
+    state.announced_count += 1
+
+
 def risen_branch(state: State) -> None:
     state.expired_branches.add((B1,), 9)
 
@@ -171,6 +192,11 @@ def risen_branch(state: State) -> None:
         (region_set, "the combinations of regions differ from the branches"),
         (estimate, "the estimated memory differs from the requests"),
         (risen_branch, "b1 is both alive and expired"),
+        (request_count, "the order of requests differs from the requests"),
+        (sequence, "the order of requests differs from the requests"),
+        (hiding, "the indexes of leases differ"),
+        (by_request, "the indexes of leases differ"),
+        (announced, "the counts of announced names are wrong"),
     ],
 )
 def test_a_broken_state_is_seen(
@@ -193,6 +219,10 @@ def version(state: State) -> None:
     state.version = 0
 
 
+def numbers(state: State) -> None:
+    state.numbers.clear()
+
+
 def opened(state: State) -> None:
     state.branches[B1].open_mask = 3
 
@@ -203,6 +233,7 @@ def opened(state: State) -> None:
         (revision, "the revision went back"),
         (time_back, "cluster time went back"),
         (version, "the version went back"),
+        (numbers, "a counter of request ids went back"),
         (opened, "b1 was opened again"),
     ],
 )

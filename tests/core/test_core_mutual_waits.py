@@ -6,7 +6,7 @@ import pytest
 from core_builders import R1, Log, branch, scope
 
 from chaos.semantics.reference import Reference, model_scope
-from rendezvous_raft.core import queries
+from rendezvous_raft.core import queries, snapshot
 from rendezvous_raft.core.commands import Scope
 from rendezvous_raft.core.events import WaitLeaseEnded, WaitLeaseRenewed
 from rendezvous_raft.core.results import LeaseChanged, Reason, Rejected
@@ -244,3 +244,38 @@ def test_one_pulse_ends_a_bounded_number_of_leases() -> None:
     told = (WaitLeaseEnded(R1),)
     assert (log.pulse(10).events, len(log.machine.state.leases)) == (told, 2)
     assert (log.pulse(1).events, len(log.machine.state.leases)) == (told, 0)
+
+
+@pytest.mark.parametrize(
+    ("asked", "expected"),
+    [
+        (scope("a", tag="t"), "other_service other_tag other_service closed"),
+        (scope(region="us"), "other_region other_region other_region closed"),
+        (scope(zone="z/1"), "holds own_zone zone_waits closed"),
+        (scope(waiter="web"), "holds service_waits holds closed"),
+    ],
+)
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_each_branch_has_a_reason_to_block_or_not(log: Log, asked, expected, is_restored) -> None:
+    # semantics: S5
+    log.add(branch("done"))
+    log.close("done")
+    log.begin_wait("w1", scope("web", waiter="a"))
+    log.begin_wait("w2", scope(zone="z/2"))
+    if is_restored:
+        log.machine = snapshot.load(snapshot.rows(log.machine.state))
+    state, request = log.machine.state, log.request()
+    found = queries.verdicts(state, request, asked, request.branches)
+    assert [verdict.value for verdict in found] == expected.split()
+    names = [one.branch_id for one in request.branches]
+    holding = [name for name, why in zip(names, expected.split(), strict=True) if why == "holds"]
+    assert [name for name in names if queries.is_held_by(state, request, asked, name)] == holding
+    assert log.blocking(asked) == holding
+
+
+def test_a_lease_from_a_snapshot_is_older_than_any_revision(log: Log) -> None:
+    # semantics: S5.3
+    log.begin_wait("w", scope(zone="z/2"))
+    state = snapshot.load(snapshot.rows(log.machine.state)).state
+    found = queries.open_in_scope(state, state.requests[R1], scope(zone="z/1"), since=1)
+    assert [one.branch_id for one in found] == ["root", "z2"]

@@ -101,3 +101,23 @@ def test_an_expired_request_takes_no_branches() -> None:
     log.add(branch("b1", "eu"))
     log.expire()
     assert numbered(log, POST, request_id=R1).result == Rejected(Reason.REQUEST_EXPIRED, R1)
+
+
+def test_the_ids_of_expired_requests_and_branches_are_stepped_over() -> None:
+    # semantics: 5.4
+    log = Log()
+    log.begin_past()
+    numbered(log, request_id="rv_n1_0")
+    numbered(log, POST, POST, request_id=R1)
+    log.evict()
+    log.expire()
+    assert numbered(log).result.request_id == "rv_n1_1"
+    log.add(branch("revives"))
+    assert numbered(log, POST, request_id=R1).result.branch_ids == ("rv_n1_2:r1",)
+
+
+def test_a_number_that_the_same_call_has_chosen_is_stepped_over() -> None:
+    # semantics: 5.4
+    own = NewBranch(BranchId("rv_n1_0"), Service("post"))
+    result = numbered(Log(), POST, own, request_id=R1).result
+    assert result.branch_ids == ("rv_n1_1:r1", "rv_n1_0:r1")

@@ -7,7 +7,7 @@ from dataclasses import fields, replace
 import pytest
 from core_builders import FOREVER_MS, Log, branch
 
-from rendezvous_raft.core import model, queries, snapshot
+from rendezvous_raft.core import model, packing, queries, snapshot
 from rendezvous_raft.core.commands import Close, CloseBranches, RegisterBranches
 from rendezvous_raft.core.invariants import check_basic
 from rendezvous_raft.core.results import CloseOutcome, Reason
@@ -18,6 +18,7 @@ CONTENTS = {
     "no branch": [],
     "two regions": [branch("a", "eu", "us", tag="t")],
     "global": [branch("a")],
+    "a byte of regions, and one more": [branch("a", *MANY[:8]), branch("b", *MANY[:9])],
     "mixed": [branch("a", *MANY), branch("b", zone="z"), branch("c", "eu", service="other")],
     "parent": [branch("a", "eu"), branch("b", "eu", "us", service="other", parent="a")],
     "locators": [replace(branch(name, "eu"), locator=name.encode()) for name in "ab"],
@@ -140,3 +141,44 @@ def test_similar_branches_share_one_template_and_one_set_of_regions():
     state = log.machine.state
     assert (len(state.templates), len(state.region_sets)) == (2, 1)
     assert all(one.regions is state.branches["b0"].regions for one in state.branches.values())
+
+
+@pytest.mark.parametrize("history", [{"is_revived": True}, {"doubt": "evicted"}])
+def test_a_packed_request_keeps_its_history(history):
+    log = Log()
+    log.add(branch("a", "eu"), branch("b"))
+    log.close("a", "eu")
+    for name, value in history.items():
+        setattr(log.request(), name, value)
+    log.close("b")
+    loaded = snapshot.load(snapshot.rows(log.machine.state))
+    assert is_packed(log)
+    for request in log.request(), loaded.state.requests["r1"]:
+        assert content_of(request) == content_of(log.request()) | history
+
+
+@pytest.mark.parametrize(("content", "is_plain"), [("mixed", True), ("parent", False)])
+def test_a_usual_request_is_packed_without_rarities(content, is_plain):
+    packed = settled(CONTENTS[content]).machine.state.settled_order["r1"]
+    assert (packing.plain_numbers_of(packed) is not None) == is_plain
+    assert list(packing.branch_ids_of(packed)) == [new.branch_id for new in CONTENTS[content]]
+    assert [one.service for one in packing.templates_of(packed)] == [
+        new.service for new in CONTENTS[content]
+    ]
+
+
+def test_requests_of_every_form_are_one_mapping():
+    log = settled([branch("a")])
+    log.begin_past()
+    log.add(branch("b"), request_id="overdue")
+    log.expire("r1")
+    log.add(branch("c"), request_id="open")
+    state = log.machine.state
+    assert [one.request_id for one in state.requests.values()] == ["r1", "overdue", "open"]
+    assert [one.request_id for one in state.branches.values()] == list(state.requests)
+    for mapping in state.requests, state.branches:
+        assert (len(mapping), "x" in mapping, mapping.get("x", 7)) == (3, False, 7)
+        with pytest.raises(KeyError):
+            mapping["x"]
+    with pytest.raises(KeyError):
+        state.request_to_change("x")

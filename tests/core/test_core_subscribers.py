@@ -233,3 +233,13 @@ def test_status_of_a_request(log: Log) -> None:
     assert queries.request_status(log.request("r1")) is Status.OPEN
     assert queries.request_status(log.request("r2")) is Status.CLOSED
     assert log.request("r1").branches[0].open_regions() == (Region("eu"),)
+
+
+@pytest.mark.parametrize(("examined_max", "position"), [(1, 1), (3, 3), (4, None)])
+def test_a_subscriber_continues_after_the_last_branch_that_was_examined(examined_max, position):
+    # semantics: U1
+    (log := Log()).add(branch("a", "eu"), branch("b", "us"), branch("c", "us"))
+    found, after = queries.branches_for_subscriber(
+        log.machine.state, Service("post"), Region("eu"), examined_max=examined_max
+    )
+    assert ([one.branch_id for one in found], after) == (["a"], position)
