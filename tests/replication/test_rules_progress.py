@@ -11,8 +11,18 @@ import pytest
 
 from chaos.benches.raft_bench import RaftBench
 from rendezvous_raft.protocol.limits import RaftTimers
-from rendezvous_raft.replication.raft.log.payloads import COMMANDS, Check, encode_note
+from rendezvous_raft.replication.raft.log.lineage import Tenure
+from rendezvous_raft.replication.raft.log.payloads import (
+    COMMANDS,
+    MEMBERSHIP,
+    Check,
+    Leader,
+    encode_membership,
+    encode_note,
+)
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
+from rendezvous_raft.replication.raft.rules import journal
+from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.pre_votes import PreVotes, Rank
 from rendezvous_raft.replication.raft.rules.progress import (
     CHUNK_BYTES_MIN,
@@ -204,3 +214,102 @@ def test_what_is_cut_off_never_counts_as_stored(member, index, durable):
     assert log.lineage()[-1].term == log.last_term()
     member.store.sync()
     assert log.durable_index() == log.last_index() == index - 1
+
+
+def test_a_journal_begins_with_what_the_disk_has(member):
+    member.log.append(encode_note(Check(1, 0, 1)), 8, 9)
+    member.store.sync()
+    recovered = member.store.recovered()
+    for stored, expected in (5, 5), (9, 8):
+        log = Journal(member.store, replace(recovered, commit_index=stored), member.log.membership)
+        assert (log.stored_commit_index, log.durable_index()) == (expected, 8)
+    assert (log.bytes_added, log.check_index) == (member.log.bytes_added, 8)
+    assert log.lineage() == ((0, 1, 0), (1, 2, 0), (2, 5, 0), (9, 7, 0))
+
+
+def test_the_commit_index_is_stored_once_and_only_after_the_term(member):
+    log, stored = member.log, []
+    member.store.store_commit_index = stored.append
+    for index in 4, 4, 3, 6, 7:
+        log.store_commit_index(index)
+    log.set_term(9, None)
+    member.store.synced += 1
+    log.store_commit_index(7)
+    assert (stored, log.durable_index()) == ([4, 5], 6)
+    member.store.sync()
+    log.store_commit_index(7)
+    assert stored == [4, 5, 7]
+
+
+def test_memberships_follow_their_entries(member):
+    log, first = member.log, member.log.membership
+    second, third = replace(first, identity=2), replace(first, identity=3)
+    for index, membership in (8, second), (9, third):
+        log.append(MEMBERSHIP + encode_membership(membership), index, 9)
+    assert list(map(log.membership_at, (7, 8, 9))) == [first, second, third]
+    assert (log.payload_at(7), log.payload_at(8)[:1]) == (COMMANDS + b"x", MEMBERSHIP)
+    log.drop_before(7)
+    assert (log.membership_index, log.membership) == (9, third)
+    log.truncate_from(9)
+    assert (log.membership_index, log.membership, log.last_index()) == (8, second, 8)
+    log.truncate_from(8)
+    assert (log.membership_index, log.membership, log.last_index()) == (7, first, 7)
+
+
+def test_the_lineage_names_the_leaders_of_the_newest_terms(member, monkeypatch):
+    monkeypatch.setattr(journal, "TERMS_MAX", 2)
+    member.log.append(encode_note(Leader(77)), 8, 10)
+    assert member.log.lineage() == ((9, 7, 0), (10, 8, 77))
+    assert member.log.lineage(6) == ((1, 2, 0), (2, 5, 0))
+
+
+@pytest.mark.parametrize(
+    ("lineage", "expected"), [((), (3, 20, 0)), ([Tenure(3, 15, 7)], (3, 15, 7))]
+)
+def test_an_installed_snapshot_replaces_the_whole_journal(member, lineage, expected):
+    log = member.log
+    log.restart_at(20, 3, log.membership, lineage)
+    member.store.sync()
+    assert log.base_index == log.durable_index() == log.membership_index == 20
+    assert (log.last_term(), log.lineage()) == (3, (expected,))
+
+
+def test_only_terms_since_the_last_commit_and_the_start_count_as_failed(member):
+    log, lowest = member.log, SimpleNamespace(uniform=min)
+    log.set_term(1, None)
+    early = Timeouts(RaftTimers(3, 10, 12), log, lowest)
+    log.set_term(4, None)
+    late = Timeouts(RaftTimers(3, 10, 12), log, lowest)
+    assert (early.next_attempt_s(), late.next_attempt_s()) == (30, 10)
+    member.store.sync()
+    log.store_commit_index(5)
+    assert early.next_attempt_s() == 20
+
+
+def test_a_new_connection_keeps_only_what_the_follower_has():
+    of_connection = {"pairs": True, "trusts_probe": True, "durable_sent": 9, "chunk_bytes": 10**6}
+    progress = replace(PROBING, may_commit=9, **SENDING, **of_connection)
+    progress.restart(30)
+    fresh = {"mode": Mode.PROBE, "unanswered_since_s": None, "next_index": 6}
+    assert progress == replace(PROBING, may_commit=9, **SENDING | fresh)
+
+
+def test_a_follower_that_needed_no_snapshot_holds_no_log_back():
+    (progress := replace(PROBING)).matched(7, commit_index=30, now_s=2)
+    assert progress == replace(PROBING, match_index=7, **STREAMS)
+
+
+def test_a_grant_to_a_worse_candidate_does_not_prolong_the_time_of_the_best():
+    votes, (good, best) = PreVotes(), (Rank(1, 1, name) for name in "bc")
+    votes.support(best, now_s=0, step_s=3)
+    assert votes.support(good, now_s=5, step_s=3) == 11
+    assert votes.support(best, now_s=6, step_s=3) is None
+    assert votes.rivals_of("a", 6) == ["b"]
+
+
+def test_a_member_that_has_given_up_its_attempt_refuses_nobody():
+    votes, (worse, own, better) = PreVotes(), (Rank(1, 1, name) for name in "abc")
+    votes.ask(now_s=0, step_s=3)
+    assert [votes.refuses(worse, own=own, now_s=at_s) for at_s in (2, 3)] == [True, False]
+    votes.support(better, now_s=1, step_s=3)
+    assert not any([votes.is_asking, votes.refuses(worse, own=own, now_s=2)])

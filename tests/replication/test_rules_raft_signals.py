@@ -8,7 +8,7 @@ import pytest
 
 from chaos.benches.raft_bench import RaftBench
 from rendezvous_raft.replication.raft.links.messages import FrameError
-from rendezvous_raft.replication.raft.rules.raft import TERM_JUMP_MAX, Addresses
+from rendezvous_raft.replication.raft.rules.raft import Addresses
 
 REPLY = {
     "type": "append_reply",
@@ -43,7 +43,7 @@ def heartbeat(bench):
 
 @pytest.mark.parametrize(
     ("field", "highest"),
-    [("round", 1), ("match", 2), ("installed", 2), ("hint", 3), ("term", 1 + TERM_JUMP_MAX)],
+    [("round", 1), ("match", 2), ("installed", 2), ("hint", 3), ("term", 1 + 2**30)],
 )
 def test_a_reply_to_what_was_never_sent_is_refused(bench, field, highest):
     with pytest.raises(FrameError, match=field):

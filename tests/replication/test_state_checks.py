@@ -197,3 +197,45 @@ async def test_a_digest_rests_after_each_slice_and_survives_a_failed_read(member
     assert pauses[1:] == pytest.approx([0.04, 0.08, 0.5])
     member.look()
     assert member.notes == member.halts == []
+
+
+def test_a_part_that_was_equal_at_the_second_look_starts_with_a_clean_record(member):
+    member.look(INTERVAL_S)
+    member.hear([OWN, 8, OWN])
+    member.hear([OWN] * 3)
+    member.look(INTERVAL_S)
+    member.hear([OWN, 8, OWN])
+    assert member.notes == [Check(1, part, 3) for part in (0, 0, 1, 1)]
+
+
+def test_a_member_that_could_not_finish_its_digest_does_not_differ(member):
+    member.is_linked = False
+    member.look(INTERVAL_S)
+    member.hear([OWN, 8, OWN])
+    member.hear([8, 0, 0])
+    member.look(INTERVAL_S)
+    assert member.notes[2:] == [Verdict(2, OWN, 0)]
+
+
+def test_the_leader_judges_only_with_its_own_digest_for_the_same_check(member):
+    member.look(INTERVAL_S)
+    member.hear([OWN] * 3, own=0)
+    member.state_report = {"checked": 0, "digest": 8}
+    member.look()
+    assert (member.state_checks, len(member.notes)) == (0, 1)
+
+
+async def test_a_new_check_replaces_the_digest_in_progress(member, pauses):
+    member.checks.applied(0, encode_note(Check(1, 0, 3)))
+    abandoned = member.checks._task
+    assert await member.digest([]) == 1
+    assert abandoned.cancelled()
+
+
+async def test_the_interval_begins_when_the_digest_is_done(member, pauses):
+    member.now_s = 5
+    await member.digest([])
+    member.look(INTERVAL_S - 1)
+    assert member.notes == []
+    member.look(1)
+    assert member.notes == [Check(1, 0, 3)]
