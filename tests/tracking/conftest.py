@@ -9,10 +9,16 @@ from tracking_bench import Node, Server, World
 
 
 @pytest.fixture
-def world(monkeypatch, caplog):
+def is_async():
+    """The flavor of a test without `both_flavors`."""
+    return False
+
+
+@pytest.fixture
+def world(monkeypatch, caplog, is_async):
     own = threading.get_ident()  # The background work of an earlier test may still log.
     monkeypatch.setattr(caplog.handler, "filters", [lambda record: record.thread == own])
-    return World(monkeypatch)
+    return World(monkeypatch, is_async=is_async)
 
 
 @pytest.fixture

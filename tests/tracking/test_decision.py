@@ -97,3 +97,20 @@ def test_the_invariants(gap):
             assert action is not Action.MOVE
         if timing is TIMES["over"]:
             assert action is not Action.WAIT
+
+
+@pytest.mark.parametrize(
+    ("evidence", "policy", "action"),
+    [
+        (Evidence(gap=Gap.CANNOT_LOOK), Policy(prefers_primary=True), Action.FAIL),
+        (Evidence(gap=Gap.LOST), Policy(prefers_primary=True, rule_proceeds=True), Action.WAIT),
+        (Evidence(gap=Gap.LATE, can_move=True), Policy(prefers_primary=True), Action.MOVE),
+        (
+            Evidence(gap=Gap.LATE, can_move=True),
+            Policy(prefers_primary=True, primary_after_s=0.5),
+            Action.WAIT,
+        ),
+    ],
+)
+def test_a_read_that_has_just_begun_and_knows_only_its_gap(evidence, policy, action):
+    assert decide(evidence, policy, Timing(limit_s=0.5, left_s=0.5)) is action

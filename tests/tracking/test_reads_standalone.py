@@ -15,15 +15,18 @@ from tracking_bench import (
     STRICT,
     answering,
     begin_write,
+    both_flavors,
     context,
     new_id,
     page_after,
     request,
 )
 
-from rendezvous_raft.context import LOST, Session, use_session
+from rendezvous_raft.client import evidence
+from rendezvous_raft.context import LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.tracking import problems, reads
+from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import (
@@ -38,6 +41,7 @@ from rendezvous_raft.tracking.sources import (
 AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)
 YES, NO = answering(True), answering(False)
 BLIND = replace(STRICT, trust_connection=False)
+MAIL = replace(STRICT, service="mail")
 
 
 @pytest.mark.parametrize(
@@ -63,6 +67,7 @@ BLIND = replace(STRICT, trust_connection=False)
         (replace(STRICT, service="other"), inf, {"hold": NO}, AT_ONCE),
     ],
 )
+@both_flavors
 def test_a_read_after_one_write(server, rule, lag_s, source, outcome):
     assert server.read(request(server.write(lag_s)), rule, **source) == outcome
 
@@ -373,3 +378,208 @@ def test_a_lasting_connection_remembers_markers_for_the_next_page(
     assert server.reader.has_shown_all(witness, page := page_after(marker), STRICT) == is_shown
     assert witness.is_settled(page, "shop") == is_shown
     assert not server.reader.has_shown_all(witness, page_after(marker, new_id()), STRICT)
+
+
+@pytest.mark.parametrize(
+    ("make", "is_idle_alone", "is_idle_with_cluster"),
+    [
+        (lambda: Session.private("r"), True, True),
+        (request, True, False),
+        (lambda: request(new_id()), False, False),
+        (lambda: request(unnamed=("shop-",)), False, False),
+        (lambda: page_after(new_id()), False, False),
+        (lambda: Session.private("r").fresh_from_now(), False, False),
+    ],
+)
+def test_a_request_that_cannot_have_writes_skips_all_waits(
+    node, make, is_idle_alone, is_idle_with_cluster
+):
+    assert reads.Reader(None, None).is_idle(make()) is is_idle_alone
+    assert reads.Reader(node, None).is_idle(make()) is is_idle_with_cluster
+    assert not reads.Reader(None, None, [MAIL, replace(STRICT, fresh=True)]).is_idle(make())
+
+
+def test_an_instrumented_process_logs_its_totals(monkeypatch):
+    monkeypatch.setattr(evidence._totals, "is_on", False)
+    reads.Reader(None, None)
+    assert evidence._totals.is_on
+
+
+def test_a_read_of_two_services_needs_the_writes_of_both(server):
+    session = request(server.write(), mail := new_id(service="mail"))
+    assert server.read(session) == AT_ONCE
+    assert server.read(session, [STRICT, MAIL]) == TOO_LATE
+    assert mail in str(server.error)
+
+
+@both_flavors
+@pytest.mark.parametrize(
+    ("waited_s", "pause_s"),
+    [(0, 0.001), (0.02, 0.004), (1, 0.007), (30, 0.1), (90, 0.25), (99.99, 0.01)],
+)
+def test_the_pauses_grow_with_the_wait_and_end_with_the_limit(server, world, waited_s, pause_s):
+    def look(rule, markers):
+        world.sleep(0 if looks_s else waited_s)
+        looks_s.append(world.now_s)
+        return markers if len(looks_s) > 1 else []
+
+    looks_s = []
+    assert server.read(request(new_id()), replace(STRICT, timeout=100), look=look)[0] == "read"
+    assert looks_s[1] - looks_s[0] == pytest.approx(pause_s, abs=1e-6)
+
+
+def test_the_queries_of_a_wait_do_not_wait_themselves(server):
+    def look(*_):
+        seen.add(("look", is_suppressed()))
+        return []
+
+    async def has_lost(*_):
+        seen.add(("has_lost", is_suppressed()))
+        return True
+
+    seen = set()
+    server.read(request(new_id(5)), MOVING, look=look, has_lost=has_lost)
+    assert seen == {("look", True), ("has_lost", True)}
+    assert not is_suppressed()
+
+
+@pytest.mark.parametrize(
+    ("rule", "source", "text"),
+    [
+        (
+            STRICT,
+            {},
+            "lacks the write {}, and the request has used up its 1 s for the writes of shop",
+        ),
+        (MOVING, {"has_lost": YES}, "lacks the write {}. If a restore"),
+        (LENIENT, {"hold": answering(OSError("gone"))}, "cannot show the write {}: gone"),
+    ],
+)
+def test_a_read_names_the_first_write_that_it_lacks(server, caplog, rule, source, text):
+    first, second = (server.write(0 if "hold" in source else inf, age_s=5) for _ in "12")
+    server.read(request(first, second), rule, **source)
+    assert f"db:2 {text.format(first)}" in (caplog.text or str(server.error))
+
+
+def test_an_old_snapshot_and_a_doubtful_server_name_the_first_write(server, caplog):
+    markers = [new_id(), new_id()]
+    server.read(None, snapshot=(snapshot := Snapshot()))
+    server.read(request(*markers), snapshot=snapshot)
+    assert f"does not show the write {markers[0]}," in str(server.error)
+    explain = answering(dict.fromkeys(markers, Absence.PROBABLY_FOREIGN))
+    server.read(request(*markers), explain=explain)
+    assert f"cannot show the write {markers[0]}: it holds other data" in caplog.text
+
+
+def test_a_write_whose_id_has_no_time_never_counts_as_lost(server):
+    calls = []
+    outcome = server.read(request("shop-1", new_id(5)), MOVING, has_lost=answering(True, calls))
+    assert (outcome, calls) == (("timeout", 1), [])
+
+
+def test_the_youngest_missing_write_decides_how_long_a_page_waits(server):
+    assert server.read(page_after(new_id(90), new_id(1)), MOVING) == ("cookie", 0.5)
+    assert not server.checkpoints
+
+
+def test_a_page_remembers_only_a_late_write_as_overdue(server):
+    marker = new_id(5)
+    server.errors = [OSError()]
+    assert server.read(page_after(marker), MOVING) == ("cookie", 0)
+    assert server.read(request(marker), MOVING) == ("timeout", 1)
+    assert server.read(page_after(marker), MOVING) == ("cookie", 0.5)
+
+
+def test_a_request_stays_on_the_primary_only_for_rules_that_prefer_it(server):
+    session = request(server.write(0.3))
+    assert server.read(session, MOVING, move=YES) == ("moved", 0)
+    assert server.read(session, LENIENT, move=YES) == ("read", 0.3)
+
+
+def test_a_request_that_has_moved_reads_other_services_from_its_replica(server):
+    session = request(new_id())
+    assert server.read(session, MOVING, move=YES) == ("moved", 0)
+    assert server.read(session, replace(MOVING, service="mail"), move=YES) == AT_ONCE
+
+
+def test_a_call_may_proceed_although_its_rule_would_raise(server):
+    (session := request(server.write(0.08))).proceeds = True
+    server.read(session)
+    session.learn(context(new_id()))
+    assert server.read(session) == ("timeout", 0.9)
+
+
+def test_looks_without_a_pause_cost_none_of_the_time_limit(server, world):
+    def look(rule, markers):
+        world.sleep(0.5)
+        return markers
+
+    session = request(new_id())
+    assert server.read(session, LENIENT, look=look) == ("read", 0.5)
+    session.learn(context(new_id()))
+    assert server.read(session, LENIENT) == ("timeout", 1)
+
+
+def test_the_primary_is_no_evidence_for_a_rule_that_trusts_no_connection(server):
+    begin_write(session := Session.private("r"))[0].committed()
+    assert server.read(session, witness=Witness("primary")) == AT_ONCE
+    assert server.read(session, BLIND, witness=Witness("primary")) == ("VisibilityUnknown", 0)
+    assert not server.looks
+
+
+@pytest.mark.parametrize(
+    ("end", "errors"),
+    [
+        (lambda write: write.marker_is_due(is_committed=True), []),
+        (lambda write: write.committed(), [OSError()]),
+    ],
+)
+def test_the_primary_behind_a_proxy_vouches_where_no_look_can(server, caplog, end, errors):
+    end(begin_write(session := Session.private("r"))[0])
+    server.errors = list(errors)
+    assert server.read(session, witness=Witness("primary", is_direct=False)) == AT_ONCE
+    assert (len(server.looks), caplog.messages) == (1, [])
+
+
+def test_a_read_without_writes_for_its_data_holds_no_server(server):
+    calls = []
+    assert server.read(request(new_id()), MAIL, hold=answering(False, calls)) == AT_ONCE
+    assert not calls
+
+
+def test_sources_without_a_witness_share_what_their_server_has_shown(server):
+    session = request(server.write())
+    assert server.read(session, witness=None) == server.read(session, witness=None) == AT_ONCE
+    assert len(server.looks) == 1
+
+
+def test_a_new_transaction_relies_on_earlier_looks_of_its_connection(server):
+    server.read(session := request(marker := server.write()))
+    snapshot = Snapshot()
+    assert [server.read(session, snapshot=snapshot) for _ in "12"] == [AT_ONCE] * 2
+    assert (server.looks, snapshot.covered) == ([[marker]], {marker})
+
+
+def test_a_transaction_that_began_without_a_write_is_counted_for_each_read(server):
+    session, snapshot = request(new_id()), Snapshot()
+    outcomes = [server.read(session, LENIENT, snapshot=snapshot) for _ in "12"]
+    assert outcomes == [("timeout", 1), ("old_snapshot", 0)]
+
+
+def test_what_a_snapshot_has_shown_does_not_settle_its_connection(server):
+    server.read(session := request(server.write()), snapshot=Snapshot())
+    assert not server.witness.is_settled(session, "shop")
+
+
+@pytest.mark.parametrize(("more", "outcome"), [((), "read"), ((UNCONFIRMED,), "VisibilityUnknown")])
+def test_a_context_without_a_revision_lists_the_writes_of_shims(server, more, outcome):
+    session = request(unacknowledged=(server.write(0.2), new_id(service="mail"), *more))
+    assert server.read(session) == (outcome, 0.2)
+
+
+def test_an_open_transaction_costs_each_replica_one_look(server):
+    write, marker = begin_write(session := Session.private("r"))
+    write.stays_open()
+    server.errors = [RuntimeError()]
+    assert [server.read(session) for _ in "12"] == [("own_transaction", 0)] * 2
+    assert server.looks == [[marker]]

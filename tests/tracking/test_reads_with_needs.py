@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 from tracking_bench import (
@@ -14,6 +15,7 @@ from tracking_bench import (
     Server,
     answering,
     begin_write,
+    both_flavors,
     context,
     new_id,
     page_after,
@@ -23,11 +25,13 @@ from tracking_bench import (
 from rendezvous_raft import errors
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
-from rendezvous_raft.protocol.markers import BESIDE, WITHDRAWN
+from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.tracking import outages, problems
 from rendezvous_raft.tracking.closes import Closes
+from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import MissingTable, Snapshot, Witness
+from rendezvous_raft.types import Status
 
 AT_ONCE, TOO_LATE = ("read", 0), ("DeadlineExceeded", 1)
 MARKED, ELSEWHERE = BESIDE + HERE.encode(), BESIDE + b"other/shop"
@@ -46,6 +50,7 @@ def server(world, node):
         (0, inf, MARKED, AT_ONCE),
         (0.3, 0, MARKED, ("read", 0.3)),
         (inf, 0, MARKED, TOO_LATE),
+        (0.3, 0, COUNTED + HERE.encode(), ("read", 0.3)),
         (inf, 0.3, ELSEWHERE, ("unwatched_server", 0.3)),
         (inf, inf, ELSEWHERE, TOO_LATE),
         (0, inf, b"", AT_ONCE),
@@ -54,6 +59,7 @@ def server(world, node):
         (inf, inf, b"", TOO_LATE),
     ],
 )
+@both_flavors
 def test_a_node_names_the_write_of_another_service(
     server, node, lag_s, closes_in_s, locator, outcome
 ):
@@ -133,11 +139,15 @@ def test_the_first_service_asks_only_if_others_may_have_written(
     [
         (errors.Unavailable("down"), {}, STRICT, "unavailable"),
         (errors.Unavailable("down"), {}, MOVING, "unavailable"),
+        (errors.Unavailable("down"), {"revision": 5, "unnamed": ("mail-",)}, STRICT, "unavailable"),
+        (errors.Unavailable("down"), {"unnamed": ("shop-",)}, STRICT, "unavailable"),
+        (errors.Unavailable("down"), {"unnamed": ("?",)}, STRICT, "Unavailable"),
         (errors.Unavailable("down"), UNNAMED, STRICT, "Unavailable"),
         (errors.Unavailable("down"), UNNAMED, LENIENT, "unavailable"),
         (errors.Unavailable("down"), UNNAMED, MOVING, "moved"),
         (errors.UnknownName("shop"), {}, LENIENT, "UnknownName"),
         (errors.UnknownName("shop"), {}, MOVING, "unavailable"),
+        (errors.InvalidArgument("region"), {}, LENIENT, "InvalidArgument"),
         (errors.RequestNotFound("r"), {"revision": 0}, STRICT, "read"),
         (errors.RequestNotFound("r"), UNNAMED, STRICT, "VisibilityUnknown"),
         (errors.RequestExpired("r"), UNNAMED, STRICT, "VisibilityUnknown"),
@@ -176,6 +186,7 @@ def test_only_a_wait_tells_what_a_dropped_request_has_written(server, node, erro
     ("fields", "rule", "waits_s"),
     [({}, STRICT, [1, 0, 0]), (UNNAMED, STRICT, [1.5, 0, 1.2]), (UNNAMED, MOVING, [1.5, 0, 0])],
 )
+@both_flavors
 def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule, waits_s):
     node.is_silent, first = True, request(**fields)
     assert [server.read(one, rule)[1] for one in (first, first, request(**fields))] == waits_s
@@ -239,6 +250,7 @@ def test_no_node_vouches_for_a_cookie_that_was_passed_on(server, node):
         (lambda: request().fresh_from_now(), 0, [("VisibilityUnknown", 0)] * 2, 1),
     ],
 )
+@both_flavors
 def test_two_reads_of_a_datastore_without_markers(
     server, node, session, closes_in_s, outcomes, waits
 ):
@@ -275,6 +287,253 @@ def test_a_long_outage_gets_a_thorough_attempt_twice_a_minute(world):
     assert timeouts == {second: 0.2 if second % 30 else 1 for second in range(0, 61, 5)}
 
 
+@pytest.mark.parametrize(
+    ("make", "error", "is_known"),
+    [
+        (request, None, True),
+        (lambda: request(unnamed=("shop-",)), None, False),
+        (lambda: Session(replace(context(), cluster_identity="0" * 16)), None, False),
+        (lambda: request(revision=2), errors.RequestNotFound("r"), False),
+        (lambda: request(revision=2), errors.Unavailable("down"), True),
+    ],
+)
+def test_a_context_that_may_explain_the_silence_gets_a_second_opinion(
+    world, node, make, error, is_known
+):
+    outage, node.error = outages.Outage(), error
+    run_now(outage.note_failure(node, session := make(), errors.Unavailable(""), world.now_s - 1))
+    assert outage.is_known(session) == is_known
+
+
+@pytest.mark.parametrize(("later_s", "outcome"), [(59.5, "unavailable"), (60, "read")])
+def test_a_request_leaves_a_silent_node_alone_for_a_minute(server, node, world, later_s, outcome):
+    node.is_silent = True
+    server.read(session := request())
+    node.is_silent = False
+    world.sleep(later_s)
+    assert server.read(session) == (outcome, 0)
+
+
+def test_an_answer_restores_the_patience_of_later_requests(server, node, world):
+    waits_s = []
+    for node.is_silent in True, True, False, True:
+        waits_s.append(server.read(request())[1])
+        world.sleep(outages.OUTAGE_S)
+    assert waits_s == [1, 0.2, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("rule", "waited_s"), [(STRICT, 0), (replace(STRICT, timeout=3, trust_connection=False), 3)]
+)
+def test_only_a_read_that_can_do_without_the_node_believes_in_an_outage(
+    server, node, rule, waited_s
+):
+    node.is_silent = True
+    server.read(request())
+    assert server.read(request(), rule) == ("unavailable", waited_s)
+
+
+@pytest.mark.parametrize(
+    ("error", "rule", "outcome"),
+    [
+        (errors.Unavailable("down"), STRICT, "Unavailable"),
+        (errors.Unavailable("down"), LENIENT, "unavailable"),
+        (errors.UnknownName("shop"), LENIENT, "UnknownName"),
+        (SETTLED, STRICT, "read"),
+    ],
+)
+def test_a_datastore_without_markers_has_no_evidence_but_the_node(
+    server, node, error, rule, outcome
+):
+    node.error, session = error, request()
+    assert [server.read(session, rule, has_markers=False) for _ in "12"] == [(outcome, 0)] * 2
+    assert node.verbs == "wait wait"
+
+
+def test_a_request_without_markers_pays_once_for_a_silent_node(server, node):
+    node.is_silent, session = True, request()
+    outcomes = [server.read(session, LENIENT, has_markers=False) for _ in "12"]
+    assert (outcomes, node.verbs) == ([("unavailable", 1), ("unavailable", 0)], "wait")
+
+
+def test_a_grant_does_not_cover_the_writes_that_follow_it(server, node):
+    session = request()
+    assert server.read(session, has_markers=False) == AT_ONCE
+    session.begin_write(node.add(new_id(), 0.3))
+    assert server.read(session, has_markers=False) == ("read", 0.3)
+
+
+def test_a_shared_request_waits_for_the_monitors_without_a_write_of_its_own(server, node):
+    (session := Session.private("r")).note_shared()
+    node.add(new_id(), 0.3)
+    assert server.read(session, has_markers=False) == ("read", 0.3)
+
+
+def test_only_a_cookie_is_given_up_after_one_wait_for_the_monitors(server, node):
+    session = page_after(new_id(service="mail"))
+    session.begin_write(node.add(new_id()))
+    outcomes = [server.read(session, has_markers=False) for _ in "12"]
+    assert outcomes == [TOO_LATE, ("DeadlineExceeded", 0)]
+
+
+@pytest.mark.parametrize(("closes_in_s", "left_s"), [(0.09, 1), (0.2, 0.8)])
+def test_a_short_wait_for_the_monitors_is_free(server, node, closes_in_s, left_s):
+    node.add(new_id(), closes_in_s)
+    server.read(session := request(), LENIENT, has_markers=False)
+    session.begin_write(node.add(new_id()))
+    assert server.read(session, LENIENT, has_markers=False) == ("timeout", left_s)
+
+
+def test_the_primary_of_a_later_service_does_not_replace_the_node(server, node):
+    begin_write(session := request())[0].committed()
+    node.add(new_id(), 0.3)
+    assert server.read(session, witness=Witness("primary")) == ("read", 0.3)
+
+
+def test_the_first_service_learns_of_a_withdrawal_while_it_waits(server, node, world):
+    def look(*_):
+        node.add("shop-notice", 0, locator=WITHDRAWN + marker.encode())
+        return []
+
+    write, marker = begin_write(session := Session.private("r"))
+    write.committed()
+    session.note_shared()
+    assert server.read(session, look=look) == ("read", 0.3)
+
+
+def test_the_revision_of_an_answer_is_that_of_its_first_page(server, node):
+    node.add(new_id(), 0), node.add(new_id(), 0)
+    server.read(session := request(revision=node.revision + 1))
+    node.calls.clear()
+    server.read(session)
+    assert node.verbs == "describe page"
+
+
+def test_a_write_that_the_monitors_have_found_stays_found(server, node):
+    marker, session = node.add(new_id(), 0), request(**UNNAMED)
+    assert server.read(session) == AT_ONCE
+    node.add(marker)  # as a node says that is further behind
+    session.fold(6)
+    assert server.read(session) == AT_ONCE
+
+
+@pytest.mark.parametrize(("closes_in_s", "verbs"), [(0, "describe wait"), (inf, "describe")])
+def test_a_branch_that_is_open_needs_no_wait_to_check_for_an_eviction(
+    server, node, closes_in_s, verbs
+):
+    node.add(server.write(), closes_in_s)
+    assert server.read(request(**UNNAMED)) == AT_ONCE
+    assert node.verbs == verbs
+
+
+def test_a_mistyped_name_is_reported_by_each_read(server, node):
+    node.wait_error, session = errors.UnknownName("shop"), request()
+    assert [server.read(session) for _ in "12"] == [("UnknownName", 0)] * 2
+
+
+def test_a_wait_that_gets_no_answer_is_no_report_of_a_late_write(server, node):
+    node.wait_error = errors.DeadlineExceeded("no answer")
+    assert server.read(request(**UNNAMED), LENIENT) == ("unavailable", 0)
+
+
+def test_a_read_needs_more_unconfirmed_branches_than_one_call_can_name(server, node):
+    *early, late = sorted(server.write() for _ in range(REQUIRED_BRANCHES_MAX + 1))
+    server.arrivals_s[late] = inf
+    node.add(server.write(), 0.3, locator=MARKED)
+    assert server.read(request(**UNNAMED, unacknowledged=(*early, late))) == ("read", 0.3)
+    assert node.calls[0].required == early
+
+
+@pytest.mark.parametrize(("rule", "outcome"), [(STRICT, TOO_LATE), (MOVING, ("timeout", 0))])
+def test_the_monitors_get_one_chance_for_writes_that_a_context_had_no_room_for(
+    server, node, caplog, rule, outcome
+):
+    node.add(server.write(), locator=MARKED)
+    assert server.read(request(**UNNAMED, unacknowledged=(UNCONFIRMED,)), rule) == outcome
+    remedy = problems.REMEDIES[Gap.OVERFLOW]
+    assert remedy in (caplog.text or server.error.__notes__)
+
+
+def test_the_monitors_vouch_for_a_shim_on_a_server_without_the_table(server, node):
+    server.errors = [MissingTable()] * 100
+    node.add(new_id(), 0.3)
+    assert server.read(request(**UNNAMED), MOVING) == ("read", 0.3)
+
+
+def test_a_read_that_can_neither_look_nor_ask_blames_the_node(server, node, caplog):
+    server.errors, node.error = [RuntimeError("no query")], errors.Unavailable("down")
+    assert server.read(request(marker := new_id()), LENIENT) == ("unavailable", 0)
+    assert f"cannot show the write {marker}: down" in caplog.text
+
+
+def test_a_lost_write_is_not_blamed_on_the_endpoints_of_the_monitors(server, node, caplog):
+    marker = node.add(new_id(5), 0, locator=MARKED)
+    assert server.read(request(marker), MOVING, has_lost=answering(True)) == ("timeout", 0)
+    assert problems.UNWATCHED not in caplog.text
+
+
+def test_choosing_an_unwatched_server_leaves_the_count_to_the_read(server, node, caplog):
+    first, _ = (node.add(new_id(), 0, locator=ELSEWHERE) for _ in "12")
+    session = request(**UNNAMED)
+    outcomes = [server.read(session, decides=decides)[0] for decides in (False, True, True)]
+    assert outcomes == ["read", "unwatched_server", "read"]
+    assert f"db:2 lacks the write {first}." in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("regions", "branch_region", "counts"),
+    [(["eu"], "eu", True), (["eu"], "", True), (["us"], "us", True), (["eu"], "us", False)],
+)
+def test_a_close_counts_only_for_the_regions_of_its_branch(
+    server, node, regions, branch_region, counts
+):
+    node.add(new_id(), 0, region=branch_region)
+    server.read(request(**UNNAMED), replace(STRICT, regions=regions))
+    assert bool(server.looks) != counts
+
+
+def test_a_snapshot_covers_the_branches_that_were_closed_before_it(server, node):
+    node.add(new_id(), 0)
+    session, snapshot = request(**UNNAMED), Snapshot()
+    assert [server.read(session, snapshot=snapshot) for _ in "12"] == [AT_ONCE] * 2
+
+
+def test_a_snapshot_waits_for_a_branch_that_the_application_closes(server, node):
+    server.read(None, snapshot=(snapshot := Snapshot()))
+    node.add(new_id(), 0.3, monitored=False)
+    assert server.read(request(**UNNAMED), snapshot=snapshot) == ("read", 0.3)
+
+
+def test_only_the_monitors_know_what_an_evicted_request_has_written(server, node, caplog):
+    def describe_request(**_):
+        raise errors.RequestExpired("evicted")
+
+    node.describe_request = describe_request
+    node.add(new_id(), 1.3)
+    assert server.read(request(**UNNAMED), LENIENT) == ("timeout", 1)
+    assert "of a request that the cluster no longer holds" in caplog.text
+    assert server.read(request(**UNNAMED)) == ("read", 0.3)
+
+
+@pytest.mark.parametrize(
+    ("fields", "checkpoints", "asks"),
+    [
+        ({"unnamed": ("+",)}, 0, True),
+        ({"unnamed": ("+",), "unacknowledged": (UNCONFIRMED,)}, 1, False),
+        ({"unnamed": ("*",), "unacknowledged": (LOST,)}, 1, False),
+    ],
+)
+def test_a_checkpoint_repairs_only_what_no_node_can_name(server, node, fields, checkpoints, asks):
+    assert server.read(request(**fields)) == AT_ONCE
+    assert (len(server.checkpoints), bool(node.calls)) == (checkpoints, asks)
+
+
+def test_no_node_is_asked_about_a_lost_context(server, node):
+    session = request(unnamed=("*",), unacknowledged=(LOST,))
+    assert server.read(session, LENIENT, upstream=None) == ("context_lost", 0)
+    assert not node.calls
+
+
 # Holds
 
 
@@ -283,7 +542,7 @@ def hold(closes, session, named=(), ignored=""):
     world, text = closes.client.world, ""
     began_s = world.now_s
     try:
-        run_now(closes.wait(session, named, lambda one: one.branch_id != ignored, 3))
+        world.run(closes.wait(session, named, lambda one: one.branch_id != ignored, 3))
     except errors.RendezvousError as error:
         text = str(error)
     return text, round(world.now_s - began_s, 2)
@@ -298,6 +557,7 @@ def hold(closes, session, named=(), ignored=""):
         (inf, "mail-2", ("the branch shop-1 is still open in eu", 3), [1, 1, 1]),
     ],
 )
+@both_flavors
 def test_a_hold_waits_for_the_selected_branches(node, closes_in_s, ignored, outcome, pauses_s):
     node.add(ignored)
     node.add("shop-1", closes_in_s)
@@ -338,3 +598,42 @@ def test_a_hold_never_guesses_the_branches(node, error, fields, text):
 def test_only_the_first_hold_of_an_outage_waits(node):
     node.is_silent, closes = True, Closes(node)
     assert [hold(closes, request()) for _ in "12"] == [("no answer", 3), (outages.NO_ANSWER, 0)]
+
+
+def test_a_hold_names_the_first_open_branch_and_its_open_regions(node):
+    node.add("shop-1"), node.add("shop-2")
+    node.branches["shop-1"].regions += [
+        SimpleNamespace(region=name, status=status)
+        for name, status in (("", Status.OPEN), ("ap", Status.CLOSED), ("us", Status.OPEN))
+    ]
+    assert hold(Closes(node), request()) == ("the branch shop-1 is still open in eu, us", 3)
+    node.add("shop-1", region="")
+    assert hold(Closes(node), request()) == ("the branch shop-1 is still open", 3)
+
+
+def test_a_hold_waits_for_a_registration_in_short_steps(node, world):
+    def wait_request(**options):
+        waits.append((options["services"], options["required_branches"], options["timeout"]))
+        node.add(marker, 0)
+        raise errors.RequestNotFound("r")
+
+    marker, waits, node.wait_request = new_id(), [], wait_request
+    assert hold(Closes(node), request(), [marker]) == ("", 0)
+    assert waits == [(["shop"], [marker], 0.02)]
+
+
+@pytest.mark.parametrize(("is_acknowledged", "waited_s"), [(True, 0), (False, 3)])
+def test_a_settled_request_vouches_only_for_its_acknowledged_branches(
+    node, is_acknowledged, waited_s
+):
+    def describe_request(**_):
+        raise SETTLED
+
+    marker, node.describe_request = new_id(), describe_request
+    session = request(revision=2, unacknowledged=() if is_acknowledged else (marker,))
+    assert hold(Closes(node), session, [marker])[1] == waited_s
+
+
+def test_a_hold_without_time_still_gives_its_node_a_moment(node):
+    run_now(Closes(node).wait(request(), (), bool, 0))
+    assert [one.timeout for one in node.calls] == [outages.ANSWER_S]

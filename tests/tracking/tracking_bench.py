@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import math
 from collections import Counter
 from types import SimpleNamespace
+
+import pytest
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.client.evidence import reads_without_evidence
@@ -25,25 +28,47 @@ HERE = "cluster/shop"
 STRICT = Rule(service="shop", timeout=1, regions=["eu"])
 LENIENT = Rule(service="shop", timeout=1, on_timeout="proceed")
 MOVING = Rule(service="shop", timeout=1, on_timeout="proceed", when_late="primary")
+both_flavors = pytest.mark.parametrize("is_async", [False, True])
+"""Also runs a test with `server` and `node` as a driver and a client for asyncio."""
 _numbers = itertools.count()
 
 
 class World:
     """A process that has reported nothing yet, and whose time passes only in its pauses."""
 
-    def __init__(self, monkeypatch):
-        self.now_s = 0.5
+    def __init__(self, monkeypatch, *, is_async=False):
+        self.now_s, self.is_async = 0.5, is_async
         self._before = Counter(reads_without_evidence())
         monkeypatch.setattr(clock, "monotonic", lambda: self.now_s)
         monkeypatch.setattr(clock, "monotonic_ns", lambda: round(self.now_s * 1e9))
         monkeypatch.setattr(clock, "time_ns", lambda: 17 * 10**17 + clock.monotonic_ns())
-        monkeypatch.setattr(reads, "time", self)
+        monkeypatch.setattr(reads, "time", None if is_async else self)  # nothing may block a loop
+        if is_async:
+            monkeypatch.setattr(clock, "sleep_async", self.in_flavor(self.sleep))
         monkeypatch.setattr(problems, "reported", problems.Recent())
         monkeypatch.setattr(unprotected, "_reported", set())
 
     def sleep(self, seconds):
         assert seconds >= 0
         self.now_s += max(seconds, 1e-9)
+
+    def in_flavor(self, function):
+        """Returns the function, or for asyncio a coroutine function that suspends and calls it."""
+
+        async def call(*arguments, **options):
+            await asyncio.sleep(0)
+            return function(*arguments, **options)
+
+        return call if self.is_async else function
+
+    def run(self, steps):
+        """Returns the result of a coroutine. Only with asyncio may the coroutine suspend."""
+        try:
+            while self.is_async:
+                steps.send(None)
+        except StopIteration as end:
+            return end.value
+        return run_now(steps)
 
     @property
     def counted(self):
@@ -98,7 +123,9 @@ class Server:
     key = "replica"
 
     def __init__(self, world, node=None):
-        self.world, self.reader, self.witness = world, reads.Reader(node, None), Witness("replica")
+        # An instrumentor has both clients, and must use the one that suits the driver.
+        clients = (object(), node) if node and world.is_async else (node, None)
+        self.world, self.reader, self.witness = world, reads.Reader(*clients), Witness("replica")
         self.arrivals_s, self.looks, self.errors, self.checkpoints = {}, [], [], []
         self.lag_s, self.is_primary, self.error = 0, answering(False), None
 
@@ -119,17 +146,21 @@ class Server:
 
     def source(self, **fields):
         usual = {"origin": lambda: HERE, "witness": self.witness, "is_replica": lambda: True}
-        return Source("db:2", self.look, **{"upstream": lambda: self, **usual, **fields})
+        usual |= {"look": self.world.in_flavor(self.look), "upstream": lambda: self}
+        return Source("db:2", **usual | fields)
 
     def read(self, session, rule=STRICT, *, decides=True, has_markers=True, **fields):
         """Returns "read", "moved", the counted reason or the error's class, and the seconds."""
         self.world.sleep(0)
         began_s, before = self.world.now_s, self.world.counted
         source = self.source(**fields) if has_markers else None
+        rules = rule if isinstance(rule, list) else [rule]
         try:
             with use_session(session):
-                steps = self.reader.wait([rule], source, is_async=False, decides=decides)
-                outcomes = ["moved"] * run_now(steps)
+                steps = self.reader.wait(
+                    rules, source, is_async=self.world.is_async, decides=decides
+                )
+                outcomes = ["moved"] * self.world.run(steps)
         except RendezvousError as error:
             self.error, outcomes = error, [type(error).__name__]
         outcomes += (self.world.counted - before).elements()
@@ -144,6 +175,8 @@ class Node:
     def __init__(self, world):
         self.world, self.branches, self.calls = world, {}, []
         self.revision, self.error, self.wait_error, self.is_silent = 5, None, None, False
+        for name in "describe_request", "wait_request", "check_request":
+            setattr(self, name, world.in_flavor(getattr(self, name)))
 
     def add(self, branch_id, closes_in_s=math.inf, region="eu", **fields):
         usual = {"locator": b"", "writer": "w", "monitored": True}

@@ -1,0 +1,197 @@
+"""Which reads take a checkpoint, and what they do with it. Server and node are stand-ins."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+import pytest
+from tracking_bench import (
+    LENIENT,
+    MOVING,
+    STRICT,
+    Server,
+    answering,
+    begin_write,
+    both_flavors,
+    context,
+    new_id,
+    request,
+)
+
+from rendezvous_raft.context import LOST, Session
+from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Snapshot
+
+YES, NO = answering(True), answering(False)
+UNREADABLE = {"unnamed": ("*",), "unacknowledged": (LOST,)}
+
+
+def fresh(*markers, **fields):
+    return request(*markers, **fields).fresh_from_now()
+
+
+def page_after_full_context():
+    session = Session.private("page")
+    session.follow([Session.finished(context(unnamed=("+",)))], patience_s=0.5)
+    return session
+
+
+def page_with_cut_cookie():
+    (session := Session.private("page")).follow_unknown()
+    return session
+
+
+@both_flavors
+@pytest.mark.parametrize(
+    ("make", "on_timeout", "commit_s", "outcome"),
+    [
+        (fresh, "raise", 5, ("DeadlineExceeded", 5)),
+        (fresh, "proceed", 1, ("timeout", 5)),
+        (lambda: request(**UNREADABLE), "raise", 5, ("DeadlineExceeded", 5)),
+        (page_after_full_context, "raise", 1, ("cookie", 0.5)),
+        (page_with_cut_cookie, "raise", 1, ("cookie", 2)),
+    ],
+)
+def test_the_cause_of_a_checkpoint_decides_how_patient_a_read_is(
+    server, world, make, on_timeout, commit_s, outcome
+):
+    def look(*_):
+        world.sleep(0.02)
+        return []
+
+    rule = replace(STRICT, timeout=5, on_timeout=on_timeout)
+    assert server.read(make(), rule, look=look) == outcome
+    assert server.checkpoints == [commit_s]
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (fresh, "no_checkpoint"),
+        (lambda: request(**UNREADABLE), "context_lost"),
+        (page_with_cut_cookie, "cookie"),
+    ],
+)
+def test_a_failed_checkpoint_is_counted_by_its_cause_and_not_repeated(server, world, make, reason):
+    session, calls = make(), []
+    server.commit = answering(NoCheckpoint("down"), calls)
+    for _ in "12":
+        assert server.read(session, LENIENT) == (reason, 0)
+        world.sleep(10)
+    assert len(calls) == 1
+
+
+def test_a_fresh_read_of_a_page_with_a_full_cookie_still_fails_without_its_checkpoint(server):
+    server.commit = answering(NoCheckpoint("down"))
+    assert server.read(page_after_full_context()) == ("cookie", 0)
+    assert server.read(page_after_full_context().fresh_from_now()) == ("VisibilityUnknown", 0)
+
+
+def test_a_rule_that_trusts_no_connection_gets_no_checkpoint(server):
+    outcome = server.read(fresh(), replace(LENIENT, trust_connection=False))
+    assert (outcome, server.checkpoints) == (("no_checkpoint", 0), [])
+
+
+def test_the_primary_needs_no_checkpoint_unless_its_snapshot_is_older(server, world):
+    async def is_primary(_):
+        return is_suppressed()  # or the question would wait for itself
+
+    server.is_primary, server.lag_s = is_primary, inf
+    server.read(None, snapshot=(snapshot := Snapshot()))
+    world.sleep(1)
+    assert (server.read(fresh()), server.checkpoints) == (("read", 0), [])
+    assert server.read(fresh(), snapshot=snapshot) == ("StaleSnapshot", 0)
+
+
+def test_no_other_shard_explains_a_missing_checkpoint(server):
+    async def explain(_, missing):
+        return dict.fromkeys(missing, Absence.FOREIGN)
+
+    server.lag_s = 0.3
+    assert server.read(fresh(new_id()), explain=explain) == ("read", 0.3)
+
+
+def test_a_new_checkpoint_gets_no_grace_on_a_server_that_cannot_look(server, world):
+    server.errors, began_s = [RuntimeError()] * 9, world.now_s
+    assert server.read(fresh(), MOVING, move=YES)[0] == "moved"
+    assert world.now_s - began_s < 0.001
+
+
+@pytest.mark.parametrize(
+    ("rule", "move", "checkpoints"),
+    [(MOVING, YES, 1), (MOVING, NO, 2), (replace(MOVING, primary_after=0.1), YES, 2)],
+)
+def test_only_a_read_that_leaves_at_once_skips_its_checkpoint(server, rule, move, checkpoints):
+    server.lag_s, session = inf, request()
+    assert server.read(session.fresh_from_now(), rule, move=YES)[0] == "moved"
+    server.read(session.fresh_from_now(), rule, move=move)
+    assert len(server.checkpoints) == checkpoints
+
+
+def test_a_request_that_has_moved_needs_no_checkpoint_on_the_primary(server):
+    session = request(new_id())
+    assert server.read(session, MOVING, move=YES)[0] == "moved"
+    server.is_primary, server.arrivals_s = YES, dict.fromkeys(session.markers, 0)
+    assert server.read(session.fresh_from_now(), MOVING) == ("read", 0)
+    assert not server.checkpoints
+
+
+def test_a_request_that_follows_others_to_the_primary_stays_there_for_a_moment(server, world):
+    server.lag_s = inf
+    for _ in "12":
+        world.sleep(0.1)
+        server.read(fresh(), MOVING, move=YES)
+    session = request()
+    for pause_s, checkpoints in (0, 2), (0.4, 2), (0.2, 3):
+        world.sleep(pause_s)
+        assert server.read(session.fresh_from_now(), MOVING, move=YES)[0] == "moved"
+        assert len(server.checkpoints) == checkpoints
+
+
+def test_only_the_first_read_with_a_checkpoint_says_whether_its_replica_is_late(server, world):
+    server.lag_s, session = inf, fresh()
+    for _ in "12":
+        server.read(session, MOVING, move=YES)
+        world.sleep(0.2)
+    server.read(session, MOVING, move=YES)
+    server.lag_s = 0
+    assert server.read(fresh(), MOVING, move=YES) == ("read", 0)
+
+
+def test_a_replica_is_stuck_only_after_a_whole_wait_for_one_checkpoint(server):
+    server.read(session := request(new_id()), MOVING)  # uses up its time
+    session.note_loss()
+    server.lag_s = inf
+    assert server.read(session, MOVING)[1] == 0
+    assert [server.read(fresh(), MOVING)[1] for _ in "12"] == [1, 0]
+
+
+def test_a_replica_whose_looks_fail_does_not_count_as_stuck(server):
+    server.errors = [OSError()] * 1_000
+    assert server.read(fresh(), rule := replace(MOVING, on_timeout="raise"))[1] == 1
+    server.errors, server.lag_s = [], 0.3
+    (session := fresh()).proceeds = True
+    assert server.read(session, rule) == ("read", 0.3)
+
+
+@pytest.mark.parametrize(
+    ("has_node", "is_fresh", "lag_s", "is_settled"),
+    [
+        (False, False, 0, True),
+        (False, False, 0.01, False),
+        (False, True, 0.01, True),
+        (True, True, 0, True),
+        (True, True, 0.01, False),
+    ],
+)
+def test_a_pause_for_a_checkpoint_settles_a_connection_unless_a_node_may_know_more(
+    world, node, has_node, is_fresh, lag_s, is_settled
+):
+    server = Server(world, node if has_node else None)
+    write, marker = begin_write(session := Session.private("r"))
+    write.committed()
+    server.lag_s, server.arrivals_s[marker] = lag_s, world.now_s + lag_s
+    session = session.fresh_from_now() if is_fresh else session
+    assert server.read(session) == ("read", 0)
+    assert server.witness.is_settled(session, "shop") == is_settled
