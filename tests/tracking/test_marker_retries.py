@@ -1,15 +1,32 @@
-"""The retries of markers have a limit in bytes, and keep no context variables."""
+"""How failed markers are retried, and what that may cost. Threads and clock are stand-ins."""
 
 from __future__ import annotations
 
 import asyncio
 import weakref
 from contextvars import ContextVar, copy_context
+from threading import RLock
+from types import SimpleNamespace
 
 import pytest
 
 from rendezvous_raft.client import evidence, holdings
-from rendezvous_raft.tracking import retries
+from rendezvous_raft.tracking import problems, retries
+
+
+@pytest.fixture
+def threads(world, monkeypatch):
+    """The threads that have started. A test calls their targets itself."""
+
+    def thread(**options):
+        return SimpleNamespace(start=lambda: started.append(SimpleNamespace(**options)))
+
+    started = []
+    monkeypatch.setattr(retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
+    monkeypatch.setattr(retries, "time", world)
+    monkeypatch.setattr(retries, "reported", problems.Recent())
+    monkeypatch.setattr(retries, "room", holdings.Room())
+    return started
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
@@ -31,3 +48,69 @@ async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelle
     await asyncio.wait([task])
     assert evidence.dropped_branches()["marker"] - before == (5 if is_cancelled else 3)
     assert room.taken_bytes == 0
+
+
+def test_each_server_has_one_thread_that_never_delays_the_exit(threads, caplog):
+    queue, written = retries.Retries(), []
+    for server, name in "xa", "yb", "xc":
+        queue.add((server, None), name, OSError("denied"), lambda name=name: written.append(name))
+    assert [one.daemon for one in threads] == [True, True]
+    assert caplog.messages == [retries.MARKER_FAILED % (*one, "denied") for one in ("ax", "by")]
+    threads[0].target()
+    assert written == ["a", "c"]
+    queue.add(("x", None), "d", None, bool)
+    assert (len(threads), len(caplog.messages)) == (3, 2)
+
+
+def test_markers_that_fail_take_turns(threads):
+    def retry(name):
+        attempts.append(name)
+        if attempts.count(name) == 1:
+            raise OSError
+
+    queue, attempts = retries.Retries(), []
+    for name in "abcd":
+        queue.add(("db", None), name, None, lambda name=name: retry(name))
+    threads[0].target()
+    assert "".join(attempts) == "abcdabcd"
+    assert retries.room.taken_bytes == 0
+
+
+@pytest.mark.parametrize(("failed_after_s", "attempts"), [(3_599.5, 2), (3_600, 1)])
+def test_a_marker_is_retried_for_an_hour(threads, world, failed_after_s, attempts):
+    def retry():
+        attempts_s.append(world.now_s)
+        if len(attempts_s) == 1:
+            world.now_s = began_s + failed_after_s
+            raise OSError
+
+    began_s, attempts_s = world.now_s, []
+    retries.Retries().add(("db", None), "a", None, retry)
+    threads[0].target()
+    assert len(attempts_s) == attempts
+
+
+def test_each_server_logs_only_the_first_marker_that_it_loses(threads, monkeypatch, caplog):
+    def retry():
+        raise OSError("denied")
+
+    monkeypatch.setattr(retries, "RETRY_S", 0)
+    queue = retries.Retries()
+    for server, name in "xa", "xb", "yc":
+        queue.add((server, None), name, None, retry)
+    for thread in threads:
+        thread.target()
+    assert caplog.messages == [retries.MARKER_LOST % (name, "denied") for name in "ac"]
+
+
+def test_a_marker_is_lost_if_no_thread_can_start(threads, monkeypatch, caplog):
+    def refuse():
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(retries.threading, "Thread", lambda **_: SimpleNamespace(start=refuse))
+    queue, before = retries.Retries(), evidence.dropped_branches().get("marker", 0)
+    for name in "ab":
+        queue.add(("db", None), name, None, bool)
+    cause = "its event loop or thread has ended"
+    assert caplog.messages == [retries.MARKER_LOST % (name, cause) for name in "ab"]
+    assert (evidence.dropped_branches()["marker"] - before, retries.room.taken_bytes) == (2, 0)

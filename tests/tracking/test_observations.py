@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from math import inf
 
 import pytest
 from prometheus_client import REGISTRY
-from tracking_bench import Server, begin_write, page_after, request
+from tracking_bench import STRICT, Server, begin_write, new_id, page_after, request
 
 from rendezvous_raft.client import background
 from rendezvous_raft.context import use_session
 from rendezvous_raft.errors import Unavailable
-from rendezvous_raft.tracking import observations
+from rendezvous_raft.tracking import observations, unprotected
 from rendezvous_raft.tracking.observations import Finding, note
 
 
@@ -139,7 +140,69 @@ def test_the_summary_begins_with_the_most_frequent_places():
     ]
 
 
-def test_a_process_without_a_pipe_prints_its_own_summary(capsys):
+@pytest.mark.parametrize("has_outlived", [False, True])
+def test_a_process_without_a_pipe_prints_its_own_summary(capsys, monkeypatch, has_outlived):
+    if not has_outlived:
+        monkeypatch.delenv(observations.PIPE_VARIABLE)
     note(Finding.UNCOVERED, "", "driver")
     observations._print_unsent()
     assert "run `rendezvous doctor`" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("value", "is_on"), [("1", True), ("0", False), (None, False)])
+def test_a_variable_turns_the_observer_on(monkeypatch, value, is_on):
+    monkeypatch.delenv(observations.VARIABLE)
+    if value:
+        monkeypatch.setenv(observations.VARIABLE, value)
+    assert observations.is_on() is is_on
+
+
+def test_an_observer_judges_each_service_of_a_read(server, sent, caplog):
+    session = request(server.write(), first := new_id(service="mail"), new_id(service="mail"))
+    assert server.reader.sufficient_markers(session, STRICT) is None
+    server.read(session, [STRICT, replace(STRICT, service="mail")])
+    assert [key[:2] for key in sent()] == [("fresh", "shop"), ("stale", "mail")]
+    assert caplog.messages[0].endswith(f"db:2 lacks the write {first}")
+
+
+def test_an_observer_asks_the_monitors_about_the_cookie_too(world, node, sent, monkeypatch):
+    monkeypatch.setattr(background, "run_in_thread", lambda _, work: work())
+    observations.name_data("posts")
+    session = page_after(node.add(new_id()))
+    Server(world, node).read(session, has_markers=False)
+    Server(world).read(session, has_markers=False)
+    ((finding, _, place),) = sent().elements()
+    assert (finding, place.endswith("  reads posts")) == ("stale", True)
+    assert [one.timeout for one in node.calls] == [0.001]
+
+
+def test_an_observer_reports_an_unprotected_read_instead_of_counting_it(world, sent, caplog):
+    unprotected.note_read([STRICT, replace(STRICT, service="mail")], is_replica=True)
+    assert ([key[:2] for key in sent()], world.counted) == ([("unprotected", "shop")], {})
+    assert caplog.messages[0].endswith("it runs outside of any request")
+
+
+def test_the_routes_of_many_places_are_forgotten(sent, monkeypatch):
+    monkeypatch.setattr(observations, "PLACES_MAX", 2)
+    monkeypatch.setattr(observations, "ROUTES_MAX", 1)
+    places = []
+    with use_session(session := request()):
+        for data, path in "xa", "xb", "ya", "xb":
+            observations.name_data(data)
+            session.paths = (path,)
+            places.append(observations.place_for_later().split("  ")[1])
+    assert places == ["route a", "other routes", "route a", "route b"]
+
+
+def test_findings_that_the_pipe_has_not_taken_travel_with_the_next(sent, tmp_path):
+    note(Finding.FRESH, "läden")
+    (pipe := tmp_path / "pipe").touch()
+    note(Finding.FRESH, "läden")
+    assert pipe.read_bytes() == b'["fresh", "l\\u00e4den", "", 2]\n'
+
+
+def test_a_forked_child_does_not_repeat_the_findings_of_its_parent(sent):
+    note(Finding.FRESH, "shop")
+    observations._forget()
+    note(Finding.FRESH, "mail")
+    assert sent() == {("fresh", "mail", ""): 1}

@@ -19,7 +19,8 @@ from rendezvous_raft.tracking import problems, retries, writes
 from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
 from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import run_now
-from rendezvous_raft.tracking.sources import MissingTable, Witness
+from rendezvous_raft.tracking.lasting import LastingSession
+from rendezvous_raft.tracking.sources import LOOK_MAX, MissingTable, Witness
 from rendezvous_raft.tracking.writes import ServerClock, Write, ledger
 
 CLIENT = object()
@@ -197,6 +198,111 @@ def test_an_open_transaction_concerns_its_own_request_and_service():
     assert not ledger.is_left_open(marker, is_async=True)
     session.end()
     assert ledger.is_left_open(marker, is_async=True)
+
+
+def test_the_threads_of_a_script_do_not_share_their_transactions():
+    write, marker = begin_write(session := LastingSession(lambda: "r", {}, bool))
+    write.stays_open()
+    assert ledger.pending(session, "shop") == [(marker, write)]
+    write.thread += 1
+    assert ledger.pending(session, "shop") == []
+
+
+def test_a_transaction_that_stays_open_unsettles_the_reads_of_its_request_once():
+    write, _ = begin_write(session := request())
+    before = session.changes
+    for _ in "12":
+        write.stays_open()
+        assert (session.changes - before, write.is_marked) == (1, False)
+
+
+def test_an_abandoned_write_is_no_longer_open():
+    write, marker = begin_write(session := request())
+    assert ledger.is_open(marker, session)
+    del write
+    assert (ledger.is_open(marker, session), ledger.server_of(marker)) == (False, "")
+
+
+def test_a_marker_that_has_never_left_is_replaced_silently():
+    session = Session.private("r")
+    for _ in "123":
+        write, marker = begin_write(session)
+        write.committed()
+    lineage = session.context.lineage
+    assert (lineage.markers, lineage.replaced) == (((marker, HERE),), ())
+
+
+def test_a_write_begins_a_branch_for_each_new_rule_and_ends_them_all():
+    mail = replace(STRICT, service="mail")
+    write, _ = begin_write(session := request())
+    write.add([STRICT, mail, mail])
+    assert [(rule, one.partition("-")[0]) for rule, one in write.markers] == [
+        (STRICT, "shop"),
+        (mail, "mail"),
+    ]
+    write.committed()
+    assert [ledger.is_committed(one, "primary") for one in session.markers] == [True, True]
+
+
+def test_a_write_without_rules_needs_no_marker(retried):
+    for end in Write.rolled_back, lambda one: one.marker_failed(OSError(), bool):
+        write = Write(None, session := request(), "db:1", HERE)
+        assert session.context
+        end(write)
+        assert (write.is_awaited, retried) == (False, [])
+
+
+def test_a_rollback_during_a_deferred_registration_withdraws_the_branch(steps):
+    def register_and_roll_back(*arguments, **options):
+        write.rolled_back()  # as another thread may do
+        return register(*arguments, **options)
+
+    write, _ = begin_write(session := Session.private("r"), client=CLIENT)
+    registrar = writes._registrar()
+    register, registrar.Registration = registrar.Registration, register_and_roll_back
+    session.register_deferred()
+    assert steps == ["register", "withdraw"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_write_waits_for_no_registration_that_it_has_not_asked_for(steps, is_async):
+    write, _ = begin_write(session := request(), client=CLIENT, is_async=is_async)
+    write.committed()
+    run_now(write.confirm_async())
+    assert (steps, session.is_registering) == (["register"], True)
+
+
+def test_a_standalone_write_keeps_no_branch_for_its_tag():
+    session = Session.private("r")
+    for _ in "12":
+        write, marker = begin_write(session, rule=replace(STRICT, tag="t"))
+        write.committed()
+    assert (session.unacknowledged, session.is_registering) == ((marker,), False)
+
+
+def test_a_marker_of_another_shard_is_not_replaced_although_a_horizon_covers_it():
+    session, witness = request(marker := new_id(), origin="other/shop"), Witness("primary")
+    witness.settle(session, "shop", [marker], 0)
+    assert begin_write(session, witness=witness)[0].replaces == []
+
+
+def test_a_write_does_not_look_for_the_markers_whose_end_it_knows(server):
+    session = request(other := server.write())
+    for end in Write.committed, Write.stays_open:
+        end(write := begin_write(session, "replica")[0])
+    run_now(writes.look_back(session, STRICT, HERE, server.witness, server.look, at_least=1))
+    assert (server.looks, write.is_pending) == ([[other]], True)
+
+
+def test_a_write_survives_a_failed_look_of_bounded_size(server):
+    def look(rule, markers):
+        looks.append((len(markers), is_suppressed()))
+        raise OSError
+
+    session, looks = request(*(new_id() for _ in range(LOOK_MAX + 1))), []
+    run_now(writes.look_back(session, STRICT, HERE, server.witness, look))
+    assert looks == [(LOOK_MAX, True)]
+    assert begin_write(session, witness=server.witness)[0].replaces == []
 
 
 def test_the_ledger_forgets_old_writes(monkeypatch):
