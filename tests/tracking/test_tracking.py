@@ -147,15 +147,16 @@ def test_no_number_of_writes_waits_for_registrations(
     assert len(rendezvous_server.open_branches("posts")) == 3_000
 
 
-def test_the_requests_of_an_outage_share_a_few_threads(rendezvous_server, held):
+def test_the_requests_of_an_outage_share_a_few_threads(rendezvous_server, held, monkeypatch):
+    monkeypatch.setattr(background, "RUNNING_MAX", 100)
     client, before = rendezvous_server.client(), threading.active_count()
     tracker = WriteTracker(client, "posts", regions=["eu"])
-    for _ in range(1_100):
+    for _ in range(110):
         with client.request(), tracker.track(is_rejected):
             pass
     assert threading.active_count() <= before + batches.THREADS_MAX
     held.release()
-    assert len(rendezvous_server.open_branches("posts")) == 1_100
+    assert len(rendezvous_server.open_branches("posts")) == 110
 
 
 def test_a_worker_that_can_start_no_thread_closes_a_rejected_write(
