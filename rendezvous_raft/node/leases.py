@@ -11,6 +11,7 @@ has restarted.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
@@ -61,7 +62,7 @@ class LeaseKeeper:
         self._by_request: dict[RequestId, dict[Lease, None]] = {}
         self._confirmed: dict[RequestId, bool] = {}
         """The requests whose leases were just renewed, and whether to do it again."""
-        self._ending: dict[asyncio.Task[bool], LeaseId] = {}
+        self._ending: dict[asyncio.Task[None], LeaseId] = {}
 
     def begin(self, request_id: RequestId, scope: Scope) -> Lease:
         """Begins a lease in the background and returns at once."""
@@ -152,11 +153,8 @@ class LeaseKeeper:
                 continue
         await self._propose(EndWait(self._ids.command_id(), lease.lease_id), ttl_s)
 
-    async def _propose(self, command: BeginWait | EndWait, timeout_s: float) -> bool:
-        try:
+    async def _propose(self, command: BeginWait | EndWait, timeout_s: float) -> None:
+        with suppress(errors.RendezvousError):  # the next renewal, or `end_strays`, repeats it
             await self._replicator.propose(
                 command, deadline_s=self._clock.monotonic_s() + timeout_s
             )
-        except errors.RendezvousError:
-            return False
-        return True

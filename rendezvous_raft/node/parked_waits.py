@@ -602,7 +602,7 @@ class AwaitedBranches:
         return True
 
     async def wait_any(
-        self, branch_ids: Collection[BranchId], end_s: float, *, is_urgent: bool = True
+        self, branch_ids: Collection[BranchId], end_s: float, *, is_urgent: bool
     ) -> list[BranchId]:
         """Blocks until at least one branch is registered, and returns those that are.
 
