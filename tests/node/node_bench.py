@@ -11,8 +11,10 @@ from support.cluster import node_over
 
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.fake_replicator import FakeReplicator
-from chaos.benches.virtual_time import settle
+from chaos.benches.virtual_time import TURNS_TO_SETTLE, advance, now_s, settle
 from rendezvous_raft.core.commands import (
+    AnnounceNames,
+    BeginPast,
     Close,
     CloseBranches,
     Command,
@@ -36,7 +38,7 @@ from rendezvous_raft.node.calls import (
 )
 from rendezvous_raft.node.ports import SilentObserver
 from rendezvous_raft.node.system import RandomIds
-from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.limits import NodeLimits, as_digits
 from rendezvous_raft.types import (
     BranchId,
     Consistency,
@@ -45,6 +47,7 @@ from rendezvous_raft.types import (
     Revision,
     Service,
     Tag,
+    identity_text,
 )
 
 T = TypeVar("T")
@@ -52,6 +55,7 @@ R1 = RequestId("r1")
 LOCAL = Freshness(Consistency.LOCAL)
 LINEARIZABLE = Freshness(Consistency.LINEARIZABLE)
 DEADLINE_S = 30.0
+IDENTITY = 0xC1
 branch, scope = builders.branch, builders.scope
 
 
@@ -61,6 +65,42 @@ def session(revision: int) -> Freshness:
 
 def close(branch_id: str, region: str = "", *, all_regions: bool = False) -> Close:
     return Close(BranchId(branch_id), Region(region), all_regions)
+
+
+def ulid(time_ms: int) -> str:
+    """An id as the SDK makes it at a time."""
+    return as_digits(time_ms) + "0" * 16
+
+
+def spend(seconds: float) -> None:
+    """Blocks the event loop for some virtual time, as a computation does."""
+    asyncio.get_running_loop()._jumping.now_s += seconds
+
+
+async def timed(call: Awaitable[T]) -> tuple[T, float]:
+    """The result of a call, and the seconds that it took."""
+    began_s = now_s()
+    return await call, round(now_s() - began_s, 6)
+
+
+class Engine(FakeReplicator):
+    """Also notes when each command was proposed, and whether it may wait for a later entry."""
+
+    def __init__(self, clock: LoopClock) -> None:
+        super().__init__(clock)
+        self.identity = IDENTITY
+        self.delayable: list[bool] = []
+        self._begun_s = now_s()
+        self._proposed_s: list[tuple[Command, float]] = []
+
+    def submit(self, command, *, deadline_s, may_delay=False, parts=1):
+        self.delayable.append(may_delay)
+        self._proposed_s.append((command, round(now_s() - self._begun_s, 6)))
+        return super().submit(command, deadline_s=deadline_s, parts=parts)
+
+    def times_of(self, kind: type[Command]) -> list[float]:
+        """The seconds from the start of the test to each proposal of a kind."""
+        return [at_s for command, at_s in self._proposed_s if isinstance(command, kind)]
 
 
 class Book(SilentObserver):
@@ -75,12 +115,16 @@ class Book(SilentObserver):
         self.resyncs: list[str] = []
         self.limits: list[str] = []
         self.digests: list[tuple[int, str]] = []
+        self.seconds: list[float] = []
+        """How long the proposals and waits took, one number for each report."""
 
     def proposal_done(self, outcome: str, seconds: float, count: int = 1) -> None:
         self.proposals += [outcome] * count
+        self.seconds.append(seconds)
 
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
         self.waits.append((outcome, region, prevented))
+        self.seconds.append(seconds)
 
     def branch_registered(self, service: str, count: int) -> None:
         self.registered.append((service, count))
@@ -108,7 +152,7 @@ class NodeBench:
         self, *, limits: NodeLimits | None = None, early_release: bool = True, name: str = "n1"
     ) -> None:
         self.clock = LoopClock()
-        self.engine = FakeReplicator(self.clock)
+        self.engine = Engine(self.clock)
         self.ids = RandomIds()
         self.book = Book()
         self.limits = limits or NodeLimits()
@@ -123,6 +167,8 @@ class NodeBench:
         )
         self._tasks: list[asyncio.Task[object]] = []
         self.timeout_s = DEADLINE_S
+        self.readers: list[Reader] = []
+        """Otherwise the garbage collector would end the streams that a test does not keep."""
 
     @property
     def deadline_s(self) -> float:
@@ -162,6 +208,14 @@ class NodeBench:
     def opened(self, *branches: NewBranch, request_id: str = "r1") -> None:
         """Branches that are there from the begin."""
         self.elsewhere(self.registering(*branches, request_id=request_id))
+
+    def remembering(self, *names: tuple[str, str]) -> None:
+        """The cluster keeps its past from now on, and monitors have announced these names."""
+        identity, now_ms = identity_text(self.engine.identity), self.clock.wall_ms()
+        self.elsewhere(
+            BeginPast(self.ids.command_id(), identity, now_ms, now_ms - 1, 1),
+            AnnounceNames(self.ids.command_id(), names),
+        )
 
     # Calls of this node
 
@@ -204,6 +258,12 @@ class NodeBench:
     async def describe(self, in_scope: Scope | None = None, **query: object) -> RequestDescription:
         asked = DescriptionQuery(R1, in_scope, freshness=LOCAL, **query)  # type: ignore[arg-type]
         return await self.node.describe(asked, deadline_s=self.deadline_s)
+
+    async def pulses(self, count: int) -> None:
+        """Does the housekeeping of some seconds."""
+        for _ in range(count):
+            await advance(1)
+            await self.node.keep_house()
 
     async def blocked(self, call: Coroutine[object, object, T]) -> asyncio.Task[T]:
         """Begins a call and makes sure that it is blocked."""
@@ -252,6 +312,7 @@ class Reader:
         self._stream: AsyncGenerator[list[SubscriptionEvent]] = bench.node.subscribe(subscribed)
         self._next: asyncio.Task[list[SubscriptionEvent]] | None = None
         self._bench = bench
+        bench.readers.append(self)
 
     async def read(self) -> list[SubscriptionEvent]:
         """The next batch; blocks until there is one."""
@@ -263,7 +324,7 @@ class Reader:
         events: list[SubscriptionEvent] = []
         while True:
             self._next = self._asking()
-            await settle()
+            await _run_until_idle()
             if not self._next.done():
                 return events
             events += await self.read()
@@ -280,6 +341,15 @@ class Reader:
             self._next.cancel()
             await asyncio.gather(self._next, return_exceptions=True)
         await self._stream.aclose()
+
+
+async def _run_until_idle() -> None:
+    """Does what `settle` does, but leaves out the turns in which nothing would happen."""
+    loop = asyncio.get_running_loop()
+    for _ in range(TURNS_TO_SETTLE):
+        await asyncio.sleep(0)
+        if not loop._ready and all(timer.when() > now_s() + 1e-6 for timer in loop._scheduled[:1]):
+            return
 
 
 async def _next_of(stream: AsyncGenerator[list[SubscriptionEvent]]) -> list[SubscriptionEvent]:

@@ -5,16 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from node_bench import NodeBench, branch, close
+from node_bench import IDENTITY, NodeBench, branch, close, failure_of, timed
 
 from chaos.benches.virtual_time import now_s, take_turns
 from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.model import Request
-from rendezvous_raft.node.ports import REST_S, ROWS_AT_ONCE
+from rendezvous_raft.node import digests
+from rendezvous_raft.node.ports import REST_S
 from rendezvous_raft.types import Revision
 
 SLICES = 5
+ROWS_AT_ONCE = 10
+
+
+@pytest.fixture(autouse=True)
+def _short_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(digests, "ROWS_AT_ONCE", ROWS_AT_ONCE)
 
 
 def fill(bench: NodeBench) -> tuple[Revision, str]:
@@ -101,3 +108,31 @@ async def test_one_that_is_cancelled_leaves_nothing_behind(bench: NodeBench) -> 
     await take_turns(2)
     assert bench.engine.state.watchers == []
     assert await bench.node.digest(Revision(0), deadline_s=bench.deadline_s) == expected
+
+
+@pytest.mark.parametrize(("spare_rows", "rests"), [(0, 1), (1, 0)])
+async def test_a_digest_rests_only_after_a_whole_slice(bench, monkeypatch, spare_rows, rests):
+    bench.opened(branch("b", "eu"))
+    capture = snapshot.Capture(bench.engine.state)
+    monkeypatch.setattr(digests, "ROWS_AT_ONCE", len(list(capture.content())) + spare_rows)
+    capture.close()
+    assert (await timed(bench.node.digest(0, deadline_s=bench.deadline_s)))[1] == rests * REST_S
+
+
+@pytest.mark.parametrize(
+    ("identity", "error", "waits"),
+    [(IDENTITY, errors.DeadlineExceeded, True), (IDENTITY + 1, errors.WrongCluster, False)],
+)
+async def test_a_revision_is_awaited_for_the_time_of_a_call_unless_it_is_foreign(
+    bench, identity, error, waits
+):
+    call = bench.node.digest(9, deadline_s=float("inf"), cluster_identity=identity)
+    failure, took_s = await timed(failure_of(call))
+    assert (type(failure), took_s) == (error, waits * bench.limits.call_timeout_ms_max / 1000)
+
+
+async def test_an_earlier_entry_is_not_captured_for_a_coming_revision(bench: NodeBench) -> None:
+    digest = await bench.blocked(bench.node.digest(Revision(2), deadline_s=bench.deadline_s))
+    for name in "abc":
+        bench.opened(branch(name))
+    assert (await digest)[0] == 2

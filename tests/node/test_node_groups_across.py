@@ -389,7 +389,8 @@ async def test_a_group_that_changes_all_the_time_keeps_no_member_from_its_list(
         return read_part(subscriber, after)
 
     monkeypatch.setattr(subscriptions, "_read_part", note_position)
-    listed = names(10 * PART_LEN_MAX)
+    monkeypatch.setattr("rendezvous_raft.node.subscriptions.PART_LEN_MAX", part_len := 30)
+    listed = names(10 * part_len)
     cluster.opened(*(branch(name, "eu") for name in listed))
     stream = cluster.benches[0].node.subscribe(GROUP)
     told: list[str] = []
@@ -399,7 +400,7 @@ async def test_a_group_that_changes_all_the_time_keeps_no_member_from_its_list(
         await other.reader.close()
         await settle()
     assert "SYNCED" in told
-    assert positions == [number * PART_LEN_MAX for number in range(11)]
+    assert positions == [number * part_len for number in range(11)]
     while len(told) < len(listed) + 1:
         told += ids_of(await anext(stream))
     assert sorted(told) == ["SYNCED", *listed]

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from node_bench import LOCAL, R1, branch, close, failure_of, scope, session
+from node_bench import LOCAL, R1, branch, close, failure_of, scope, session, spend, timed
 
-from chaos.benches.virtual_time import advance, settle
+from chaos.benches.virtual_time import advance, settle, turns
 from rendezvous_raft.core.commands import BATCHES_VERSION, BeginWait
 from rendezvous_raft.node import conditions, parked_waits
 from rendezvous_raft.node.calls import BranchClosing, BranchRegistration, WaitQuery
 from rendezvous_raft.node.ports import HURRY_S
-
-
-async def timed(bench, call):
-    began_s = bench.clock.monotonic_s()
-    return await call, round(bench.clock.monotonic_s() - began_s, 4)
 
 
 @pytest.mark.parametrize("arrival", ["", "catch_up", "catch_up_by_snapshot"])
@@ -26,7 +21,7 @@ async def test_a_call_waits_for_a_branch_until_its_deadline(bench, arrival, meth
     bench.engine.lagging, bench.timeout_s = True, 0.5
     bench.opened(branch("b"))
     call = await bench.blocked(
-        timed(bench, getattr(bench.node, method)(awaited, deadline_s=bench.deadline_s))
+        timed(getattr(bench.node, method)(awaited, deadline_s=bench.deadline_s))
     )
     if arrival:
         getattr(bench.engine, arrival)()
@@ -37,7 +32,7 @@ async def test_a_call_waits_for_a_branch_until_its_deadline(bench, arrival, meth
 @pytest.mark.parametrize(("crowd", "extra_s"), [(-1, 0), (5, 0.005), (20_000, 10)])
 async def test_a_crowd_of_waits_gets_longer_to_catch_up(bench, monkeypatch, crowd, extra_s):
     monkeypatch.setattr(parked_waits, "CROWD_WAITS_MIN", 1 - crowd)
-    _, took_s = await timed(bench, failure_of(bench.wait(timeout_s=1, freshness=session(9))))
+    _, took_s = await timed(failure_of(bench.wait(timeout_s=1, freshness=session(9))))
     assert took_s == 1 + extra_s
 
 
@@ -58,7 +53,7 @@ async def test_a_patient_wait_may_ask_for_its_service_in_its_region(
     query = WaitQuery(
         R1, asked, 9, freshness=LOCAL, await_registration_s=0.5, await_place=await_place
     )
-    answer, waited_s = await timed(bench, bench.node.wait(query, deadline_s=bench.deadline_s))
+    answer, waited_s = await timed(bench.node.wait(query, deadline_s=bench.deadline_s))
     assert answer.blocked_for_s == waited_s == took_s
 
 
@@ -71,6 +66,9 @@ async def test_a_patient_wait_may_ask_for_its_service_in_its_region(
         (R1, scope(region="us"), (), False),
         (R1, scope(zone="a"), (), False),
         (R1, scope(zone="z"), (), True),
+        (R1, scope("post", zone="a"), (), True),
+        (R1, scope(waiter="shop"), (), False),
+        (R1, scope(waiter="mail"), (), True),
     ],
 )
 async def test_a_glance_calls_a_wait_blocked_only_if_that_is_certain(
@@ -78,6 +76,7 @@ async def test_a_glance_calls_a_wait_blocked_only_if_that_is_certain(
 ):
     bench.opened(branch("b", "eu", zone="m"))
     bench.elsewhere(BeginWait(b"w", "lease", R1, "other", scope(zone="m"), 1_000))
+    bench.elsewhere(BeginWait(b"x", "post", R1, "other", scope("shop", waiter="post"), 1_000))
     query = WaitQuery(request_id, asked, 9, required_branches=required)
     condition = conditions.Condition(query, bench.engine, None, awaits_registration=False)
     assert condition.is_blocked_at_a_glance() == is_blocked
@@ -102,7 +101,7 @@ async def test_evaluations_take_a_quarter_of_the_time(bench, costs_s, pause_s):
     bench.opened(branch("b", "eu"))
     for cost_s in costs_s:
         bench.node._waits._pay(bench.clock.monotonic_s() - cost_s)
-    assert (await timed(bench, bench.wait(scope(region="us"))))[1] == pause_s
+    assert (await timed(bench.wait(scope(region="us"))))[1] == pause_s
 
 
 @pytest.mark.parametrize(("continues", "reported"), [(False, 1), (True, 0)])
@@ -149,7 +148,7 @@ async def test_a_call_waits_for_a_registration_only_if_it_asks_to(bench):
         (bench.node.close_branches, BranchClosing((close("none"),))),
         (bench.node.wait, WaitQuery("none", scope(), 9)),
     ):
-        assert (await timed(bench, failure_of(method(call, deadline_s=bench.deadline_s))))[1] == 0
+        assert (await timed(failure_of(method(call, deadline_s=bench.deadline_s))))[1] == 0
 
 
 @pytest.mark.parametrize(("region", "hurries"), [("eu", False), ("us", True)])
@@ -194,3 +193,80 @@ async def test_one_lost_request_to_hurry_does_no_harm(bench):
     bench.engine.hurry = lambda: asked.append(True)
     await bench.wait(required=("b",), timeout_s=0.9 * HURRY_S)
     assert len(asked) == 3
+
+
+@pytest.fixture
+def costly(monkeypatch):
+    """Returns a function that makes a method of every condition take some seconds."""
+
+    def slow_down(name, seconds):
+        method = getattr(conditions.Condition, name)
+        monkeypatch.setattr(
+            conditions.Condition, name, lambda *call: spend(seconds) or method(*call)
+        )
+
+    return slow_down
+
+
+@pytest.mark.parametrize(
+    ("branches", "required", "takes_turn"),
+    [(0, 8, False), (0, 9, True), (8, 0, False), (9, 0, True)],
+)
+async def test_only_a_small_wait_is_answered_while_the_evaluations_pause(
+    bench, branches, required, takes_turn
+):
+    if branches:
+        bench.opened(*(branch(f"b{n}", "eu") for n in range(branches)))
+        await bench.close_all(*(close(f"b{n}", "eu") for n in range(branches)))
+    ids = tuple(f"x{n}" for n in range(required))
+    bench.node.release([close(one, "eu") for one in ids])
+    bench.node._waits._pay(bench.clock.monotonic_s() - 1)
+    answer, took_s = await timed(bench.wait(scope(region="eu"), required=ids))
+    assert (answer.outcome.value, took_s) == ("immediate", 3 if takes_turn else 0)
+
+
+@pytest.mark.parametrize(("is_open", "took_s"), [(False, 1), (True, 4)])
+async def test_a_wait_that_is_over_at_once_pays_only_for_open_branches(
+    bench, costly, is_open, took_s
+):
+    bench.opened(*[branch("b", "us")] * is_open)
+    bench.opened(branch("c", "us"), request_id="r2")
+    costly("evaluate", 1)
+    await bench.wait(scope(region="eu"))
+    assert (await timed(bench.wait(scope(region="eu"), request_id="r2")))[1] == took_s
+
+
+@pytest.mark.parametrize(
+    ("method", "branches", "pause_s"),
+    [("evaluate", 9, 0), ("answer_timed_out", 8, 0), ("answer_timed_out", 9, 3)],
+)
+async def test_of_a_timeout_only_a_long_list_delays_other_waits(
+    bench, costly, monkeypatch, method, branches, pause_s
+):
+    bench.opened(*(branch(f"b{n}", "us") for n in range(branches)))
+    wait = await bench.blocked(bench.wait(timeout_s=1))
+    costly(method, 1)
+    await wait
+    monkeypatch.undo()
+    assert (await timed(bench.wait(scope(region="eu"))))[1] == pause_s
+
+
+async def test_waits_that_time_out_together_are_answered_in_slices_and_in_order(bench, costly):
+    bench.opened(branch("b"))
+    query, answered = WaitQuery(R1, scope(), 1, freshness=LOCAL), {}
+    for number in range(7):
+        waiter = bench.node.begin_wait(query, bench.deadline_s)
+        waiter.on_end = lambda _, number=number: answered.setdefault(turns(), []).append(number)
+    costly("answer_timed_out", 0.004)
+    await advance(2)
+    assert list(answered.values()) == [[0, 1, 2], [3, 4, 5], [6]]
+    bench.nothing_is_left()
+
+
+async def test_a_snapshot_wakes_only_the_calls_whose_branch_it_has(bench):
+    bench.timeout_s = 1
+    first = await bench.blocked(bench.node.await_first_branch(R1, deadline_s=bench.deadline_s))
+    named = await bench.blocked(bench.node.await_registered(("b",), deadline_s=bench.deadline_s))
+    bench.opened()
+    bench.engine.catch_up_by_snapshot()
+    assert (await first, await named) == (False, False)
