@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import pytest
-from node_bench import branch, scope, session
+from node_bench import branch, failure_of, scope, session, ulid
 
 from chaos.benches.virtual_time import advance
-from rendezvous_raft.core.commands import EVIDENCE_VERSION, ActivateVersion, LookUpBranches
+from rendezvous_raft import errors
+from rendezvous_raft.core.commands import (
+    EVIDENCE_VERSION,
+    ActivateVersion,
+    ExpireRequests,
+    LookUpBranches,
+)
 from rendezvous_raft.core.past import IdRange, Past
 from rendezvous_raft.node import absence, look_ups
+from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.expiry import Expiry
 from rendezvous_raft.protocol.limits import as_digits
+from rendezvous_raft.types import Consistency
 
 BEGUN_MS = 1_800_000_000_000
 OLD, NEW = (as_digits(BEGUN_MS + later) + "0" * 16 for later in (0, 1))
@@ -102,3 +110,73 @@ async def test_a_wait_protects_its_request_one_pulse_before_the_expiry(bench, st
     for early_ms, kept in (1, []), (0, ["r1"]):
         state.time_ms = limits.settled_ttl_ms - limits.pulse_elapsed_ms_max - early_ms
         assert list(expiry._waited_for(state)) == kept
+
+
+@pytest.mark.parametrize(
+    ("request_id", "has_written", "required", "doubt"),
+    [
+        ("chosen", True, (), "forgotten"),
+        ("chosen", False, (), None),
+        ("chosen", False, (f"post-{NEW}",), "forgotten"),
+        ("chosen", False, (f"mail-{NEW}",), None),
+        ("r1", True, (), None),
+        ("expired", True, (), None),
+        (NEW, True, (), None),
+    ],
+)
+async def test_a_chosen_id_that_has_written_may_be_among_the_lost_ones(
+    state, request_id, has_written, required, doubt
+):
+    # semantics: T3
+    state.past.lost_range, state.past.horizons = IdRange(has_chosen=True), {"post-": BEGUN_MS + 1}
+    state.expired_requests.add(["expired"], 0)
+    caller = absence.Caller(has_written, has_written, names_cluster=False)
+    assert absence.doubt_of_caller(state, request_id, caller, required) == doubt
+
+
+@pytest.mark.parametrize(
+    ("request_id", "revision", "has_settled"),
+    [(OLD, 2, True), ("chosen", 2, True), ("chosen", 0, False), (NEW, 2, False)],
+)
+async def test_a_context_that_names_the_cluster_is_neither_foreign_nor_mistyped(
+    state, request_id, revision, has_settled
+):
+    # semantics: T1, T6
+    caller = absence.Caller.of(Freshness(Consistency.SESSION, revision, 7), state)
+    assert absence.doubt_of_caller(state, request_id, caller, ()) is None
+    assert absence.has_settled(state, request_id, caller) == has_settled
+
+
+@pytest.mark.parametrize(
+    ("has_past", "has_dropped", "request_id", "error", "is_settled"),
+    [
+        (False, False, "new", errors.RequestNotFound, True),
+        (False, True, "new", errors.RequestNotFound, False),
+        (False, True, "closed", errors.RequestExpired, False),
+        (True, True, "new", errors.RequestNotFound, True),
+        (True, True, "closed", errors.RequestExpired, True),
+        (True, True, "open", errors.RequestExpired, False),
+    ],
+)
+async def test_an_error_says_whether_the_request_is_known_to_have_nothing_open(
+    bench, has_past, has_dropped, request_id, error, is_settled
+):
+    # semantics: G5, T3
+    if has_past:
+        bench.remembering()
+    bench.opened(request_id="closed")
+    bench.opened(branch("b", monitored=False), request_id="open")
+    bench.elsewhere(*[ExpireRequests(b"e", 0, 0, 1_000, (), 9)] * has_dropped)
+    found = absence.absence_error(bench.engine.state.state, request_id)
+    assert (type(found), found.details) == (error, {"settled": "true"} if is_settled else {})
+
+
+@pytest.mark.parametrize(("later_ms", "predates"), [(-1, True), (0, False)])
+async def test_a_new_cluster_vouches_for_all_that_was_written_since_its_leader_started(
+    bench, later_ms, predates
+):
+    # semantics: T6
+    written = f"post-{ulid(bench.clock.wall_ms() + later_ms)}"
+    await bench.pulses(6)
+    error = await failure_of(bench.wait(required=(written,), timeout_s=0))
+    assert isinstance(error, errors.VisibilityUnknown) if predates else error is None

@@ -5,17 +5,32 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from node_bench import R1, NodeBench, branch, close, failure_of
+from node_bench import (
+    LINEARIZABLE,
+    LOCAL,
+    R1,
+    NodeBench,
+    branch,
+    close,
+    failure_of,
+    scope,
+    session,
+    spend,
+    timed,
+)
 
-from chaos.benches.virtual_time import VirtualLoop, settle
+from chaos.benches.virtual_time import VirtualLoop, advance, settle, take_turns
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import ExpireRequests, Pulse
+from rendezvous_raft.node import node
 from rendezvous_raft.node.admission import MESSAGES_PER_TURN_MAX
 from rendezvous_raft.node.calls import NumberedRegistration
 from rendezvous_raft.protocol import limits
+from rendezvous_raft.protocol.consensus import SharedLimit
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import CommandId, RequestId
 
@@ -180,3 +195,82 @@ async def test_messages_take_turns_with_a_pause_that_follows_their_cost(bench, m
         assert [one[0] for one in pauses] == pytest.approx([6] * turn)
         assert bench.node._admission._message_places.locked()
         pauses[-1][1]()
+
+
+async def test_a_single_message_gives_its_place_back_after_its_own_pause(bench):
+    async def places():
+        senders = [bench.start(bench.node.turn_for_message()) for _ in range(40)]
+        await take_turns(1)
+        refused = sum(sender.cancel() for sender in senders)
+        return len(senders) - refused
+
+    await bench.node.turn_for_message()
+    spend(1)
+    for pause_s, free in (0, -1), (2.99, -1), (0.02, 0):
+        await settle()
+        await advance(pause_s)
+        assert await places() == MESSAGES_PER_TURN_MAX + free
+
+
+async def test_a_full_state_names_the_member_whose_limit_counts(bench):
+    # semantics: L3
+    own, bench.engine.state_bytes_max = bench.engine.status, 1
+    bench.opened()
+    for name in "n2", "n3":
+        adopted = (SharedLimit("state_bytes_max", 1, name),)
+        bench.engine.status = lambda adopted=adopted: replace(own(), adopted_limits=adopted)
+        bench.opened()
+        with pytest.raises(errors.Overloaded, match=f"state_bytes_max of {name}"):
+            await bench.register(branch("b"))
+
+
+@pytest.mark.parametrize(("branches", "took_s"), [(2, 0), (3, 1), (None, 1)])
+async def test_only_a_large_read_takes_turns_with_others(bench, monkeypatch, branches, took_s):
+    monkeypatch.setattr(node, "BRANCHES_OF_SHORT_READ_MAX", 2)
+    bench.remembering()
+    bench.opened(*(branch(f"b{number}") for number in range(branches or 0)))
+    fresh = {"freshness": LOCAL, "deadline_s": bench.deadline_s}
+    await bench.node.list_names(**fresh)
+    spend(1)
+    read = bench.describe() if branches else bench.node.list_names(**fresh)
+    assert (await timed(read))[1] == took_s
+
+
+async def blocked_read(bench):
+    bench.opened()
+    bench.engine.confirming = False
+    fresh = {"freshness": LINEARIZABLE, "deadline_s": bench.deadline_s}
+    return await bench.blocked(bench.node.check(R1, scope(), detailed=False, **fresh))
+
+
+async def test_a_read_gets_one_error_however_often_the_stall_is_noticed(bench):
+    read, bench.engine.halted = await blocked_read(bench), "a full disk"
+    for _ in range(2):
+        await bench.node.keep_house()
+    with pytest.raises(errors.NotReady, match="halted: a full disk; use another node"):
+        await read
+    assert read.cancelling() == 0
+
+
+async def test_a_read_that_is_cancelled_during_a_stall_stays_cancelled(bench):
+    # semantics: G7
+    read, bench.engine.halted = await blocked_read(bench), "a full disk"
+    await bench.node.keep_house()
+    asyncio.get_running_loop().call_soon(read.cancel)
+    await settle()
+    assert read.cancelled()
+
+
+async def test_answers_that_arrive_with_a_stall_still_count(bench):
+    # semantics: G6
+    faults, loop = [], asyncio.get_running_loop()
+    loop.set_exception_handler(lambda _, report: faults.append(report))
+    bench.engine.holding = True
+    write = await bench.blocked(bench.register(branch("b")))
+    fresh = {"freshness": session(1), "deadline_s": bench.deadline_s}
+    read = await bench.blocked(bench.node.check(R1, scope(), detailed=False, **fresh))
+    bench.engine.commit()
+    bench.engine.halted = "a full disk"
+    await bench.node.keep_house()
+    await settle()
+    assert (read.result().revision, write.result(), faults) == (1, 1, [])

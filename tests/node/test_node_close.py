@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from node_bench import NodeBench, branch, close, failure_of
+from node_bench import NodeBench, branch, close, failure_of, timed
 
 from chaos.benches.virtual_time import advance, now_s, settle
 from rendezvous_raft import errors
@@ -164,3 +164,28 @@ async def test_closes_of_an_expired_request_say_so(bench: NodeBench) -> None:
     state.expired_branches.add((request.branches[0].branch_id,), state.time_ms)
     assert await bench.close_all(close("b1", "eu"), await_s=5) == ["request_expired"]
     assert now_s() == 1_000
+
+
+async def test_a_patient_close_leaves_half_of_its_time_for_the_command(bench: NodeBench) -> None:
+    # semantics: W4.7
+    bench.timeout_s = 4
+    assert await timed(bench.close_all(close("b1", "eu"), await_s=60)) == (["branch_unknown"], 4)
+    assert bench.engine.times_of(CloseBranches) == [2]
+
+
+async def test_a_close_that_gives_up_takes_no_wake_up_from_another(bench: NodeBench) -> None:
+    # semantics: G7, W4.3
+    patient = await bench.blocked(timed(bench.close_all(close("b1", "eu"), await_s=9)))
+    assert (
+        await bench.close_all(close("b1", "us"), close("b1", "ap"), await_s=1)
+        == ["branch_unknown"] * 2
+    )
+    bench.opened(branch("b1", "eu"))
+    assert await patient == (["closed"], 1)
+    bench.nothing_is_left()
+
+
+async def test_closes_are_counted_for_each_region(bench: NodeBench) -> None:
+    bench.opened(*(branch(name, "eu", "us") for name in "abc"))
+    await bench.close_all(*(close(name, all_regions=True) for name in "abc"))
+    assert bench.book.closed == [("eu", 3), ("us", 3)]

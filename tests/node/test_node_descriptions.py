@@ -18,11 +18,13 @@ from node_bench import (
     key,
     scope,
     session,
+    spend,
+    timed,
 )
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft import errors
-from rendezvous_raft.core.commands import BeginWait, ExpireRequests, Pulse
+from rendezvous_raft.core.commands import BeginWait, EndWait, ExpireRequests, Pulse
 from rendezvous_raft.node import descriptions, request_stream
 from rendezvous_raft.node.calls import DescriptionQuery, RequestDescription
 from rendezvous_raft.node.descriptions import REGIONS_DESCRIBED_MAX
@@ -444,3 +446,88 @@ async def test_a_stream_that_waits_for_its_request_or_its_revision_ends(bench: N
     await bench.node.keep_house()
     await settle()
     assert isinstance(stream.result(), errors.NoLeader)
+
+
+@pytest.mark.parametrize(
+    ("has_past", "monitored", "limit"),
+    [(True, True, "overdue_ttl_ms"), (True, False, "open_ttl_ms"), (False, True, "open_ttl_ms")],
+)
+async def test_a_request_whose_data_may_still_arrive_stays_longer(
+    bench, has_past, monitored, limit
+):
+    # semantics: L2, T2
+    if has_past:
+        bench.remembering()
+    bench.opened(branch("b", "eu", monitored=monitored))
+    assert (await bench.describe()).expires_in_s == getattr(bench.limits, limit) / 1000
+
+
+@pytest.mark.parametrize(("most", "ends"), [(3, 2), (4, 2), (5, 3), (6, None)])
+async def test_a_page_ends_with_the_branch_that_fills_it(bench, monkeypatch, most, ends):
+    monkeypatch.setattr(descriptions, "REGIONS_DESCRIBED_MAX", most)
+    bench.opened(branch("a", "eu", "us"), branch("b", "eu", "us"), branch("c"), branch("d"))
+    found = await bench.describe()
+    assert found.next_position == ends
+    assert [one.position for one in found.branches] == [0, 1, 2, 3][:ends]
+
+
+@pytest.mark.parametrize(("here", "nodes"), [(2, ["n1", "n1", "n9"]), (4, ["n1"] * 3)])
+async def test_waits_here_and_elsewhere_share_one_bound(bench, monkeypatch, here, nodes):
+    monkeypatch.setattr(descriptions, "WAITERS_DESCRIBED_MAX", 3)
+    bench.opened(branch("b", "eu"))
+    bench.elsewhere(*(BeginWait(b"w", one, R1, "n9", scope(zone="z"), 1_000) for one in "xy"))
+    for _ in range(here):
+        await bench.blocked(bench.wait())
+    waiters = (await bench.describe()).waiters
+    assert [one.node for one in waiters] == nodes
+    assert not any(one.awaits_registration or one.held_by_more for one in waiters)
+
+
+async def test_a_closed_region_has_no_subscribers_to_blame(bench):
+    await Reader(bench, key(region="")).read()
+    bench.opened(branch("b", "eu", "us"))
+    bench.elsewhere(bench.closing(close("b", "us")))
+    (found,) = (await bench.describe()).branches
+    assert [part.subscribers for part in found.regions] == [1, 0]
+
+
+@pytest.mark.parametrize(("cost_s", "pause_s"), [(0, 0.1), (0.01, 0.4)])
+async def test_two_watches_describe_for_a_twentieth_of_the_time_at_most(
+    bench, monkeypatch, cost_s, pause_s
+):
+    # semantics: Q1
+    describe = descriptions.Descriptions.describe
+    monkeypatch.setattr(
+        descriptions.Descriptions, "describe", lambda *call: spend(cost_s) or describe(*call)
+    )
+    bench.opened()
+    watches = [Watch(bench) for _ in range(2)]
+    for watch in watches:
+        await watch.next()
+    bench.opened(branch("b"))
+    assert (await timed(watches[0].next()))[1] == pytest.approx(pause_s + cost_s)
+    for watch in watches:
+        await watch.close()
+
+
+async def test_a_watch_without_options_waits_for_the_leader_but_not_for_its_request(bench):
+    # semantics: G4, G5
+    async def first():
+        stream = bench.node.watch(DescriptionQuery(R1), deadline_s=float("inf"))
+        error, took_s = await timed(failure_of(anext(stream)))
+        return type(error), took_s
+
+    assert await first() == (errors.RequestNotFound, 0)
+    bench.engine.confirming = False
+    assert await first() == (errors.NoLeader, bench.limits.call_timeout_ms_max / 1000)
+
+
+async def test_a_watch_shows_new_waits_of_other_nodes_but_not_their_renewals(bench):
+    # semantics: Q1, R7
+    bench.opened(branch("b"))
+    watch, lease = Watch(bench), BeginWait(b"w", "lease", R1, "n9", scope(zone="z"), 1_000)
+    await watch.next()
+    assert len((await watch.next_after(lambda: bench.elsewhere(lease))).waiters) == 1
+    bench.elsewhere(lease)
+    assert not (await watch.next_after(lambda: bench.elsewhere(EndWait(b"e", "lease")))).waiters
+    await watch.close()

@@ -6,11 +6,14 @@ import asyncio
 
 import pytest
 from node_bench import LOCAL, R1, NodeBench, branch, close, scope
+from support.cluster import node_over
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft import errors
 from rendezvous_raft.node import conditions
-from rendezvous_raft.types import Status, WaitOutcome
+from rendezvous_raft.node.calls import WaitQuery
+from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.types import Status, Verdict, WaitOutcome
 
 
 @pytest.fixture
@@ -260,3 +263,39 @@ async def test_a_release_says_nothing_about_a_later_branch_with_its_id(bench: No
     assert not early.covers_unregistered(released.branch_id, released.region)
     assert not early.covers(later.node.branch(released.branch_id), released.region)
     await later.close()
+
+
+async def test_a_node_releases_early_by_default(closing: NodeBench) -> None:
+    # semantics: R6.3
+    node = node_over(closing.engine, closing.clock)
+    node.release([close("b1", "eu")])
+    answer = node.begin_wait(WaitQuery(R1, scope(region="eu"), 9, freshness=LOCAL), 2_000)
+    assert answer.outcome is WaitOutcome.IMMEDIATE
+
+
+async def test_a_node_without_early_release_ignores_releases() -> None:
+    # semantics: R6.3
+    bench = NodeBench(early_release=False)
+    bench.node.release([close("b1", "eu")])
+    await bench.node.keep_house()
+    await bench.blocked(bench.wait(scope(region="eu"), required=("b1",)))
+    bench.opened(branch("b1", "eu"))
+    assert (await bench.describe(scope(region="eu"))).branches[0].verdict is Verdict.HOLDS
+    await bench.close()
+
+
+async def test_a_release_without_a_region_frees_no_wait(bench: NodeBench) -> None:
+    # semantics: R6.5
+    bench.node.release([close("b1")])
+    await bench.blocked(bench.close_all(close("b1"), await_s=5))
+    await bench.blocked(bench.wait(required=("b1",)))
+
+
+@pytest.mark.parametrize(("interval_ms", "is_kept"), [(59_999, True), (60_000, False)])
+async def test_each_housekeeping_ages_a_release_by_its_interval(interval_ms, is_kept) -> None:
+    # semantics: R6.5
+    bench = NodeBench(limits=NodeLimits(pulse_interval_ms=interval_ms))
+    bench.node.release([close("b1", "eu")])
+    await bench.node.keep_house()
+    assert (await bench.wait(scope(region="eu"), required=("b1",), timeout_s=0)).known == is_kept
+    await bench.close()

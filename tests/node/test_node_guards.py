@@ -5,10 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from node_bench import branch, close, scope
+from node_bench import R1, branch, close, failure_of, scope, timed
 
 from chaos.benches.virtual_time import settle
-from rendezvous_raft.core.commands import WRITERS_VERSION, Barrier, RegisterBranches
+from rendezvous_raft import errors
+from rendezvous_raft.core.commands import (
+    WRITERS_VERSION,
+    Barrier,
+    LookUpBranches,
+    RegisterBranches,
+    WantedBranch,
+)
 from rendezvous_raft.node.calls import BranchClosing, BranchRegistration
 
 REFUSED = "region_not_of_branch"
@@ -89,3 +96,70 @@ async def test_callers_are_named_once_all_members_can_read_that(bench, missing, 
     registration = BranchRegistration("r1", (branch("b"),), caller="shop")
     await bench.node.register_branches(registration, deadline_s=bench.deadline_s)
     assert [one.caller for one in bench.engine.proposed_of(RegisterBranches)] == [name]
+
+
+@pytest.mark.parametrize(
+    ("fate", "outcome", "revision"),
+    [("expired", "request_expired", 3), ("post", "closed", 5), ("mail", "branch_unknown", 4)],
+)
+async def test_a_branch_that_is_not_in_the_state_is_judged_by_what_is_left_of_it(
+    bench, fate, outcome, revision
+):
+    """It has expired, or the monitors of a service look for it."""
+    bench.remembering(("post", "eu"), ("mail", "eu"))
+    if fate == "expired":
+        bench.engine.state.state.expired_branches.add(["b"], 0)
+    else:
+        bench.elsewhere(LookUpBranches(b"1", (WantedBranch("b", R1, fate),), 0))
+    assert await timed(guarded(bench, "b")) == (([outcome], revision), 0)
+
+
+@pytest.mark.parametrize(
+    ("branch_ids", "error"),
+    [(("known", "late"), errors.OutcomeUnknown), (("late",), errors.NoLeader)],
+)
+async def test_a_failure_is_definite_only_while_nothing_was_closed(bench, branch_ids, error):
+    # semantics: G6.1
+    bench.opened(branch("known", "eu"))
+    bench.engine.lagging = True
+    bench.opened(branch("late", "eu"))
+    call = await bench.blocked(failure_of(guarded(bench, *branch_ids)))
+    bench.engine.fail_next(errors.NoLeader("none"))
+    bench.engine.catch_up()
+    assert type(await call) is error
+
+
+@pytest.mark.parametrize("is_kept", [False, True], ids=["close", "release"])
+@pytest.mark.parametrize("is_registered", [False, True])
+@pytest.mark.parametrize(
+    ("branch_id", "service", "before", "after"),
+    [("post", "post", True, True), ("post", "mail", True, False), ("mail", "mail", False, False)],
+)
+async def test_the_id_of_a_branch_speaks_for_it_only_until_it_is_registered(
+    bench, is_kept, is_registered, branch_id, service, before, after
+):
+    # semantics: R6.4, R6.5
+    async def is_released():
+        return not (await bench.wait(asked, required=(branch_id,), timeout_s=0)).open_branches
+
+    asked, new = scope(region="eu"), branch(branch_id, "eu", service=service)
+    bench.opened(*[new] * is_registered)
+    bench.engine.holding = True
+    if is_kept:
+        bench.node.release([close(branch_id, "eu")], MonitorOfPosts())
+    else:
+        bench.start(guarded(bench, branch_id))
+    await settle()
+    assert await is_released() == (after if is_registered else before)
+    bench.opened(new)
+    assert await is_released() == after
+
+
+async def test_a_guarded_close_that_ends_leaves_an_equal_one_in_force(bench):
+    # semantics: R6.1
+    calls = [await bench.blocked(guarded(bench, "post", await_s=9)) for _ in range(2)]
+    for call, is_released in zip(calls, (True, False), strict=True):
+        call.cancel()
+        await settle()
+        answer = await bench.wait(scope(region="eu"), required=("post",), timeout_s=0)
+        assert answer.known == is_released

@@ -47,6 +47,9 @@ def told(found):
         ("mails/eu post/eu", scope("post", region="eu"), ""),
         ("posts/eu post/eu", scope("post", region="eu"), "posts/>post"),
         ("pots/eu post/eu", scope("post", region="eu"), "pots/>post"),
+        ("potts/eu post/eu", scope("post", region="eu"), "potts/>post"),
+        ("pottss/eu post/eu", scope("post", region="eu"), ""),
+        ("x/eu", scope("post", region="eu"), "x/>post"),
         ("stop/eu post/eu", scope("post", region="eu"), ""),
     ],
 )

@@ -12,6 +12,7 @@ from node_bench import NodeBench, Reader, branch, close, key, scope
 from chaos.benches.virtual_time import advance
 from rendezvous_raft.core.model import BLOCK_LEN, Branch, InSequence
 from rendezvous_raft.node import descriptions, overview
+from rendezvous_raft.types import Status
 
 
 def lags(bench: NodeBench) -> dict:
@@ -146,3 +147,33 @@ async def test_only_what_exceeds_a_limit_is_left_out(
     found = bench.node.overview.services()
     assert [one.lag_s for one in found.places] == [0 if is_idle else 0.001] * shown
     assert found.has_more == (shown < services * regions)
+
+
+@pytest.mark.parametrize(("backlog", "lag_s"), [(4, 0), (5, None)])
+async def test_the_regions_behind_a_backlog_share_the_search(bench, monkeypatch, backlog, lag_s):
+    monkeypatch.setattr(overview, "FIRST_BRANCHES", 2)
+    monkeypatch.setattr(overview, "BRANCHES_EXAMINED_MAX", 6)
+    bench.remembering(("post", "ap"), ("post", "eu"))
+    bench.opened(*(branch(f"b{number}", "us") for number in range(backlog)))
+    assert [lag for lag, _ in lags(bench).values()] == [lag_s, lag_s, 0.001]
+    assert [lag for lag, _ in lags(bench).values()] == [0, 0, 0.001]
+
+
+async def test_each_place_counts_its_own_monitors(bench):
+    bench.opened(branch("b", "ap", "eu", "us"))
+    for subscribed in key(), key(group="g"), key(group="h"), key(region="us", group="g"):
+        await Reader(bench, subscribed).read()
+    places = bench.node.overview.services().places
+    assert [(one.monitors, one.lone_monitors) for one in places] == [(0, 0), (3, 1), (1, 0)]
+
+
+@pytest.mark.parametrize(
+    ("region", "shown"), [("", [["eu", "sa", "us"], [""]]), ("us", [["us"], [""]])]
+)
+async def test_a_holder_is_shown_open_where_it_blocks_the_wait(bench, region, shown):
+    bench.opened(branch("regional", "ap", "eu", "sa", "us"), branch("global"))
+    bench.elsewhere(bench.closing(close("regional", "ap")))
+    await bench.blocked(bench.wait(scope(region=region)))
+    (wait,) = bench.node.overview.waits().oldest
+    assert [[part.region for part in one.regions] for one in wait.holders] == shown
+    assert {part.status for one in wait.holders for part in one.regions} == {Status.OPEN}

@@ -19,7 +19,13 @@ from node_bench import (
 
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import BeginWait, ExpireRequests, Scope
-from rendezvous_raft.node.calls import CheckAnswer, DescriptionQuery, Freshness, RequestPage
+from rendezvous_raft.node.calls import (
+    CheckAnswer,
+    DescriptionQuery,
+    Freshness,
+    RecognitionAnswer,
+    RequestPage,
+)
 from rendezvous_raft.types import (
     BranchKind,
     Consistency,
@@ -269,3 +275,29 @@ async def test_requests_are_listed_in_pages(bench: NodeBench) -> None:
     assert (summary.services, summary.status) == (("post",), Status.CLOSED)
     others = await page(bench, service="other")
     assert [found.request_id for found in others.requests] == ["r9"]
+
+
+async def test_the_original_status_leaves_global_branches_out_of_a_region(bench: NodeBench) -> None:
+    # semantics: C1
+    bench.opened(branch("b1", "eu", tag="t"), branch("global"))
+    bench.elsewhere(bench.closing(close("b1", "eu")))
+    asked, fresh = scope("post", region="eu"), {"freshness": LOCAL, "deadline_s": bench.deadline_s}
+    assert (await check(bench, asked)).status is Status.OPEN
+    assert await bench.node.regional_status(R1, asked, **fresh) == CheckAnswer(
+        Status.CLOSED, {"t": Status.CLOSED}, {"eu": Status.OPEN}, 2
+    )
+
+
+async def test_a_node_says_which_names_and_branches_a_request_has(bench: NodeBench) -> None:
+    bench.opened(branch("b1", "eu", tag="t"))
+    asked = scope("post", region="us", tag="t", waiter="mail")
+    found = await bench.node.recognise(R1, asked, freshness=LOCAL, deadline_s=bench.deadline_s)
+    assert found == RecognitionAnswer(place=False, tag=True, waiter_service=False, revision=1)
+    assert [bench.node.request_of(one) for one in ("b1", "b2")] == [R1, None]
+    assert await bench.node.await_first_branch(R1, deadline_s=0)
+
+
+async def test_a_read_without_a_context_asks_for_no_revision(bench: NodeBench) -> None:
+    # semantics: G3.3
+    error = await failure_of(check(bench, scope(), freshness=Freshness()))
+    assert (type(error), bench.engine.barriers) == (errors.RequestNotFound, 1)

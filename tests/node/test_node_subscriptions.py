@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from node_bench import NodeBench, Reader, branch, close, failure_of, ids_of, key
+from node_bench import IDENTITY, NodeBench, Reader, branch, close, failure_of, ids_of, key
 
 from chaos.benches.virtual_time import run_virtual, settle, take_turns, turns
 from rendezvous_raft import errors
@@ -14,7 +14,7 @@ from rendezvous_raft.core import queries
 from rendezvous_raft.core.commands import Command, ExpireRequests
 from rendezvous_raft.core.model import Branch
 from rendezvous_raft.node import subscriptions
-from rendezvous_raft.node.calls import BranchIsClosed, BranchIsOpen, Synced
+from rendezvous_raft.node.calls import BranchIsClosed, BranchIsOpen, SubscriptionKey, Synced
 from rendezvous_raft.node.subscriptions import PART_LEN_MAX
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.types import BranchId, Region, RequestId, Revision, Service, Tag
@@ -347,3 +347,76 @@ async def test_a_stream_is_taken_up_on_another_node(bench: NodeBench) -> None:
         assert ids_of(await stream.read()) == ["b4"]
         await stream.close()
     await other.close()
+
+
+@pytest.mark.parametrize("feeds_scanned", [0, 9], ids=["many-regions", "few-regions"])
+async def test_a_change_reaches_its_regions_and_who_watches_all(bench, monkeypatch, feeds_scanned):
+    # semantics: U1
+    monkeypatch.setattr(subscriptions, "FEEDS_SCANNED_MAX", feeds_scanned)
+    readers = {region: Reader(bench, key(region=region)) for region in ("eu", "us", "")}
+    for reader in readers.values():
+        await reader.read()
+    bench.opened(branch("a", "ap", "eu"), branch("b", "sa"), branch("g"))
+    bench.elsewhere(bench.closing(close("a", "ap")))
+    told = {region: "".join(ids_of(await one.read())) for region, one in readers.items()}
+    assert told == {"eu": "ag", "us": "g", "": "abga"}
+
+
+@pytest.mark.parametrize(
+    ("options", "listed"),
+    [
+        ({}, "ab"),
+        ({"resume_revision": 2}, "b"),
+        ({"resume_revision": 2, "cluster_identity": IDENTITY}, "b"),
+        ({"resume_revision": 2, "cluster_identity": IDENTITY + 1}, "ab"),
+    ],
+)
+async def test_a_stream_resumes_only_at_a_revision_of_this_cluster(bench, options, listed):
+    # semantics: U1.3
+    for name in "ab":
+        bench.opened(branch(name, "eu"))
+    events = await Reader(bench, SubscriptionKey("post", "eu", **options)).read()
+    assert ids_of(events) == [*listed, "SYNCED"]
+
+
+@pytest.mark.parametrize("checked_every", [1, 1_000])
+@pytest.mark.parametrize("read_before", [0, 3])
+async def test_a_reader_may_be_behind_by_exactly_the_limit(monkeypatch, checked_every, read_before):
+    # semantics: U3
+    monkeypatch.setattr(subscriptions, "CHANGES_READ_MAX", checked_every)
+    bench = NodeBench(limits=NodeLimits(subscription_queue_len_max=4))
+    reader = Reader(bench, key())
+    await reader.read()
+    for number in range(read_before):
+        bench.opened(branch(f"b{number}", "eu"))
+        await reader.read()
+    bench.opened(*(branch(name, "eu") for name in "abcd"))
+    assert bench.node.statistics().subscription_queue_len_longest == 4
+    assert bench.book.resyncs == []
+    bench.opened(branch("e", "eu"))
+    assert bench.book.resyncs == ["overflow"]
+    await bench.close()
+
+
+async def test_readers_at_different_positions_each_get_every_change_in_parts(bench, monkeypatch):
+    # semantics: U1, U3
+    monkeypatch.setattr(subscriptions, "CHANGES_READ_MAX", 1)
+    monkeypatch.setattr(subscriptions, "PART_LEN_MAX", 2)
+    ahead, behind = Reader(bench, key()), Reader(bench, key())
+    for reader in ahead, behind:
+        await reader.read()
+    for new, reader, part in (
+        ("abc", ahead, "ab"),
+        ("d", behind, "ab"),
+        ("e", ahead, "cd"),
+        ("", ahead, "e"),
+        ("f", behind, "cd"),
+        ("", behind, "ef"),
+        ("", ahead, "f"),
+    ):
+        bench.opened(*(branch(name, "eu") for name in new))
+        assert "".join(ids_of(await reader.read())) == part
+
+
+async def test_a_node_without_subscribers_reports_no_queue(bench: NodeBench) -> None:
+    assert bench.node.statistics().subscription_queue_len_longest == 0

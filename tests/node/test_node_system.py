@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import time
+from types import SimpleNamespace
 
 from node_bench import NodeBench, branch
 
+from rendezvous_raft.node import system
 from rendezvous_raft.node.ports import Clock, IdSource
 from rendezvous_raft.node.system import RandomIds, SystemClock
 from rendezvous_raft.protocol.limits import ID_ALPHABET, ID_BYTES_MAX
@@ -45,3 +48,21 @@ async def test_reports_of_parked_requests_are_bounded(bench: NodeBench) -> None:
     waits = bench.node._waits
     assert waits.request_ids(2) == ("r0", "r1")
     assert waits.request_ids(9) == ("r0", "r1", "r2")
+
+
+def test_an_id_has_the_millisecond_and_eighty_random_bits(monkeypatch) -> None:
+    # semantics: G2.4
+    monkeypatch.setattr(system, "time", SimpleNamespace(time_ns=lambda: 0x18BCFE56800 * 10**6))
+    ids = RandomIds()
+    assert re.fullmatch("req-018bcfe56800[0-9a-f]{20}", ids.request_id())
+    assert len(ids.branch_id("x" * ID_BYTES_MAX)) == ID_BYTES_MAX
+
+
+def test_each_random_byte_is_used_once_and_none_is_wasted(monkeypatch) -> None:
+    # semantics: G2.4
+    numbers = itertools.count()
+    source = SimpleNamespace(token_bytes=lambda count: bytes(itertools.islice(numbers, count)))
+    monkeypatch.setattr(system, "secrets", source)
+    monkeypatch.setattr(system, "_POOL_BYTES", 24)
+    ids = RandomIds()
+    assert b"".join(ids.command_id() for _ in range(5)) == bytes(range(60))

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
-from node_bench import branch, close, scope
+from node_bench import R1, NodeBench, branch, close, scope
 
 from chaos.benches.virtual_time import advance, settle
 from rendezvous_raft.core.commands import AnnounceNames, CloseBranches
+from rendezvous_raft.node import urgency
 from rendezvous_raft.node.calls import BranchClosing, Freshness
-from rendezvous_raft.node.urgency import FEED_S, REPEAT_S
+from rendezvous_raft.node.urgency import REPEAT_S
 from rendezvous_raft.types import Consistency
 
 FIRST, SECOND = (f"post-01J8{'0' * 21}{number}" for number in (1, 2))
@@ -50,6 +53,7 @@ async def test_a_wait_that_the_local_feed_releases_needs_no_log(fed, is_register
         (scope("post", region="eu", tag="t"), SECOND),
         (scope("post", region="eu", dependencies=True), SECOND),
         (scope(region="eu", zone="z"), SECOND),
+        (scope("post", region="eu", waiter="shop"), SECOND),
         (scope(region="eu"), SECOND.replace("post", "mail")),
         (scope("post", region="eu"), "chosen"),
     ],
@@ -60,10 +64,11 @@ async def test_every_other_blocked_wait_makes_the_cluster_hurry(fed, in_scope, r
     assert fed.engine.hurries == 1
 
 
-async def test_a_feed_that_has_been_silent_no_longer_counts(fed):
-    await advance(FEED_S + 0.1)
+@pytest.mark.parametrize(("silent_s", "hurries"), [(1.9, 0), (2, 1)])
+async def test_a_feed_that_has_been_silent_for_two_seconds_no_longer_counts(fed, silent_s, hurries):
+    await advance(silent_s)
     await fed.blocked(fed.wait(scope("post", region="eu"), required=(SECOND,)))
-    assert fed.engine.hurries == 1
+    assert fed.engine.hurries == hurries
 
 
 async def test_the_hurry_lasts_as_long_as_the_wait(bench):
@@ -101,3 +106,80 @@ async def test_a_close_that_outruns_its_registration_is_proposed_once(bench):
     result, _ = await closing
     assert [outcome.value for outcome in result.outcomes] == ["closed"]
     assert [type(command) for command in bench.engine.proposed] == [CloseBranches]
+
+
+def guard(monitors):
+    return SimpleNamespace(allows=lambda *_: True, monitors_by_id=monitors)
+
+
+@pytest.mark.parametrize(
+    ("options", "early_release", "hurries"),
+    [
+        ({"may_delay": True}, True, 0),
+        ({"may_delay": True}, False, 1),
+        ({}, True, 1),
+        ({"may_delay": True, "guard": guard(lambda one: one.branch_id == FIRST)}, True, 0),
+        ({"may_delay": True, "guard": guard(lambda one: False)}, True, 1),
+        ({"guard": guard(lambda one: True)}, True, 1),
+    ],
+    ids=["feed", "no-early-release", "polling", "monitor", "other-role", "polling-monitor"],
+)
+async def test_only_a_monitor_with_a_feed_is_relied_on(options, early_release, hurries):
+    """The first close of a call speaks for the call."""
+    # semantics: W8.2
+    bench = NodeBench(early_release=early_release)
+    closing = BranchClosing((close(FIRST, "eu"), close("chosen")), **options)
+    await bench.node.close_branches(closing, deadline_s=bench.deadline_s)
+    await bench.blocked(bench.wait(scope(region="eu"), required=(SECOND,)))
+    assert bench.engine.hurries == hurries
+    await bench.close()
+
+
+@pytest.mark.parametrize(("branch_id", "region"), [("chosen", "eu"), (FIRST, "")])
+async def test_a_close_without_a_service_or_a_region_shows_no_feed(bench, branch_id, region):
+    bench.node.urgency.note_feed([close(branch_id, region)])
+    await bench.blocked(bench.wait(scope(region=region), required=(branch_id,)))
+    assert bench.engine.hurries == 1
+
+
+@pytest.mark.parametrize(("others", "hurries"), [("a", 0), ("ab", 1)])
+async def test_a_node_forgets_its_feeds_when_they_are_too_many(fed, monkeypatch, others, hurries):
+    monkeypatch.setattr(urgency, "FEEDS_MAX", 2)
+    for region in others:
+        fed.node.urgency.note_feed([close(FIRST, region)])
+    await fed.blocked(fed.wait(scope(region="eu"), required=(SECOND,)))
+    assert fed.engine.hurries == hurries
+
+
+async def test_the_feed_is_enough_for_an_open_branch_but_not_for_an_awaited_service(fed):
+    # semantics: W8.2
+    fed.opened(branch(SECOND, "eu", tag="t"))
+    await fed.blocked(fed.wait(scope(region="eu", tag="t")))
+    assert fed.engine.hurries == 0
+    await fed.blocked(fed.wait(scope("mail", region="eu"), await_s=5))
+    assert fed.engine.hurries == 1
+
+
+@pytest.mark.parametrize("may_delay", [False, True])
+async def test_the_rest_of_a_close_is_urgent_only_if_somebody_waits_for_it(bench, may_delay):
+    bench.opened(branch("known", "eu"))
+    closing = BranchClosing((close("known", "eu"), close("late", "eu")), 5, may_delay=may_delay)
+    await bench.blocked(bench.node.close_branches(closing, deadline_s=bench.deadline_s))
+    assert bench.engine.hurries == (not may_delay)
+
+
+async def test_a_registration_hurries_the_cluster_until_its_parent_is_there(bench):
+    call = await bench.blocked(bench.register(branch("b", parent="p"), await_s=5))
+    bench.opened(branch("p"))
+    await call
+    await advance(3 * REPEAT_S)
+    assert bench.engine.hurries == 1
+
+
+async def test_a_read_of_one_request_makes_the_cluster_hurry_and_a_list_does_not(fed):
+    fed.remembering()
+    fresh = {"freshness": Freshness(), "deadline_s": fed.deadline_s}
+    await fed.node.list_names(**fresh)
+    assert fed.engine.hurries == 0
+    await fed.node.check(R1, scope(), detailed=False, **fresh)
+    assert fed.engine.hurries == 1

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from node_bench import NodeBench, branch, close, failure_of, scope
+from node_bench import R1, NodeBench, branch, close, failure_of, scope, session, timed
 
 from chaos.benches.virtual_time import advance, now_s
 from rendezvous_raft import errors
 from rendezvous_raft.core.commands import ExpireRequests
-from rendezvous_raft.node.calls import OpenBranch
+from rendezvous_raft.node.calls import OpenBranch, WaitQuery
 from rendezvous_raft.types import BranchId, Region, Service, Tag, WaitOutcome, Zone
 
 
@@ -310,3 +310,71 @@ async def test_waiters_are_described_with_their_request(bench: NodeBench) -> Non
     (waiter,) = described.waiters
     assert (waiter.node, waiter.scope) == ("n1", scope(region="eu"))
     assert waiter.blocked_for_s == pytest.approx(3)
+
+
+async def test_a_deadline_that_equals_the_timeout_still_gets_an_answer(bench: NodeBench) -> None:
+    # semantics: R3.2
+    bench.opened(branch("b1"))
+    answer = await bench.wait(timeout_s=5, deadline_s=now_s() + 5)
+    assert (answer.outcome, answer.known, answer.expired) == (WaitOutcome.TIMED_OUT, True, False)
+
+
+async def test_a_wait_that_looks_once_has_its_deadline_to_catch_up(bench: NodeBench) -> None:
+    # semantics: R3.4
+    call = await bench.blocked(bench.wait(timeout_s=0, freshness=session(1)))
+    await advance(3)
+    bench.opened()
+    assert (await call).blocked_for_s == 0
+    assert (bench.book.waits, bench.book.seconds) == ([("immediate", "", False)], [3])
+
+
+async def test_each_released_wait_is_counted(bench: NodeBench) -> None:
+    # semantics: R2
+    bench.opened(branch("b1"))
+    query = WaitQuery(R1, scope(), 9, continues=True)
+    calls = [await bench.blocked(bench.node.wait(query, deadline_s=2_000)) for _ in range(2)]
+    bench.elsewhere(bench.closing(close("b1")))
+    assert [(await call).prevented for call in (*calls, bench.wait())] == [True, True, False]
+    assert (bench.node.waits_released, len(bench.book.waits)) == (2, 3)
+
+
+async def test_equal_waits_that_time_out_apart_each_list_what_is_open_then(bench) -> None:
+    # semantics: R2.1
+    bench.opened(branch("b1"), branch("b2"))
+    later = await bench.blocked(bench.wait(timeout_s=2))
+    assert len((await bench.wait(timeout_s=1)).open_branches) == 2
+    bench.elsewhere(bench.closing(close("b2")))
+    assert [one.branch_id for one in (await later).open_branches] == ["b1"]
+
+
+async def test_missing_branches_can_fill_the_whole_list(bench: NodeBench) -> None:
+    # semantics: R2.1
+    bench.opened(branch("b1"))
+    answer = await bench.wait(required=tuple("abcdefghijk"))
+    assert answer.open_branches == tuple(
+        OpenBranch(name, "", "", "", (), 0, registered=False) for name in "abcdefghij"
+    )
+
+
+async def test_a_patient_wait_needs_its_names_but_not_their_combination(bench: NodeBench) -> None:
+    # semantics: R4.1
+    bench.opened(branch("b1", "eu"), branch("b2", "us", service="mail"))
+    answer, took_s = await timed(bench.wait(scope("post", region="us"), await_s=5))
+    assert (answer.outcome, answer.known, took_s) == (WaitOutcome.IMMEDIATE, True, 0)
+
+
+async def test_patience_as_long_as_the_timeout_ends_as_a_timeout(bench: NodeBench) -> None:
+    # semantics: R4.1
+    bench.opened()
+    assert (
+        await bench.wait(scope("post"), await_s=5, timeout_s=5)
+    ).outcome is WaitOutcome.TIMED_OUT
+
+
+async def test_a_wait_that_was_released_keeps_its_answer_in_a_drain(bench: NodeBench) -> None:
+    bench.opened(branch("b1", "eu"), branch("b2", "us"))
+    released, other = [await bench.blocked(bench.wait(scope(region=one))) for one in ("eu", "us")]
+    bench.elsewhere(bench.closing(close("b1", "eu")))
+    bench.node.begin_drain()
+    assert (await released).prevented
+    assert isinstance(await failure_of(other), errors.Draining)

@@ -10,19 +10,21 @@ import pytest
 from node_bench import (
     LINEARIZABLE,
     LOCAL,
+    R1,
     NodeBench,
     branch,
     close,
     failure_of,
     scope,
     session,
+    spend,
 )
 
 from chaos.benches.fake_clock import LoopClock
 from chaos.benches.virtual_time import advance, now_s, run_virtual, settle, take_turns
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
-from rendezvous_raft.core.commands import Scope
+from rendezvous_raft.core.commands import BeginWait, EndWait, Scope
 from rendezvous_raft.core.model import Branch, Request, State
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.conditions import Condition
@@ -464,3 +466,35 @@ async def test_the_list_of_a_long_request_examines_few_branches(
     answer = await call
     assert [shown.branch_id for shown in answer.open_branches] == ["last"]
     assert 0 < len(examined) <= 1_000
+
+
+async def test_a_registration_in_the_turn_in_which_patience_ends_was_waited_for(bench) -> None:
+    # semantics: R3.3, R4.1
+    bench.opened()
+    call = await bench.blocked(bench.wait(scope("post"), await_s=5))
+    write = bench.registering(branch("b1", "us")), bench.closing(close("b1", "us"))
+    asyncio.get_running_loop().call_later(4, bench.elsewhere, *write)
+    spend(5)
+    assert (await call).outcome is WaitOutcome.BLOCKED
+
+
+async def test_a_lease_that_ends_in_the_batch_of_its_begin_changes_nothing(bench) -> None:
+    # semantics: R7, S5
+    bench.opened(branch("x", zone="b"), branch("y", zone="a"))
+    call = await bench.blocked(bench.wait(scope(zone="a"), timeout_s=1))
+    bench.elsewhere(BeginWait(b"1", "far", R1, "n9", scope(zone="b"), 1_000), EndWait(b"2", "far"))
+    assert (await call).outcome is WaitOutcome.TIMED_OUT
+
+
+async def test_a_wait_that_leaves_before_its_turn_is_never_evaluated(bench, busy) -> None:
+    # semantics: G7
+    bench.opened(branch("b1", "eu"))
+    calls = [bench.start(bench.wait(scope("post", waiter=f"w{number}"))) for number in range(20)]
+    await settle()
+    evaluated = len(busy)
+    for call in calls:
+        call.cancel()
+    await advance(1)
+    assert len(busy) == evaluated < 20
+    assert bench.engine.state.state.leases == {}
+    bench.nothing_is_left()

@@ -1,0 +1,134 @@
+"""A node announces the names that its monitors watch (semantics N1)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from node_bench import LOCAL, R1, Reader, branch, key, scope, timed
+
+from chaos.benches.virtual_time import advance, settle
+from rendezvous_raft import errors
+from rendezvous_raft.core.commands import AnnounceNames
+from rendezvous_raft.node import names
+from rendezvous_raft.node.calls import SubscriptionKey
+from rendezvous_raft.protocol.limits import StateLimits
+from rendezvous_raft.types import Role
+
+MISTYPED = [branch("b", "eu", service="posts")]
+
+
+@pytest.fixture
+async def bench(bench):
+    bench.engine.role = Role.FOLLOWER
+    return bench
+
+
+async def subscribe(bench, *keys):
+    readers = [Reader(bench, one) for one in keys]
+    for reader in readers:
+        await reader.read_nowait()
+    return readers
+
+
+async def announced(bench):
+    await settle()
+    return await bench.node.list_names(freshness=LOCAL, deadline_s=bench.deadline_s)
+
+
+async def test_only_a_monitor_of_one_service_in_one_region_announces_them(bench):
+    # semantics: N1
+    bench.remembering()
+    observer = replace(key("mail"), announces=False)
+    await subscribe(bench, key(region="us"), key(region=""), key(""), observer)
+    await subscribe(bench, replace(observer, service="post"), SubscriptionKey("post", "eu"))
+    assert await announced(bench) == [("post", "eu"), ("post", "us")]
+
+
+async def test_monitors_that_came_before_the_upgrade_are_announced_with_it(bench, monkeypatch):
+    # semantics: N1
+    monkeypatch.setattr(names, "NAMES_PER_COMMAND", 2)
+    await subscribe(bench, *(key(region=region) for region in "abc"))
+    for call in announced(bench), bench.node.forget_names("post", "", deadline_s=bench.deadline_s):
+        with pytest.raises(errors.Unavailable, match="keeps no announced names yet"):
+            await call
+    assert bench.engine.proposed == []
+    bench.remembering()
+    assert await announced(bench) == [("post", region) for region in "abc"]
+    assert [len(command.names) for command in bench.engine.proposed] == [2, 1]
+
+
+async def test_a_forgotten_name_returns_with_the_housekeeping_if_its_monitor_lives(bench):
+    # semantics: N1.1
+    bench.remembering(("post", "us"))
+    await subscribe(bench, key())
+    forgotten = await bench.node.forget_names("post", "", deadline_s=bench.deadline_s)
+    assert (forgotten, await announced(bench)) == (("us", "eu"), [])
+    await bench.node.keep_house()
+    assert await announced(bench) == [("post", "eu")]
+
+
+async def test_nothing_is_proposed_while_the_state_has_no_room_for_names(bench):
+    bench.engine.state.limits = StateLimits(announced_max=1)
+    bench.remembering(("mail", "eu"))
+    bench.engine.holding = True
+    await subscribe(bench, key())
+    assert bench.engine.proposed == []
+
+
+async def test_an_unanswered_announcement_is_repeated_after_two_seconds(bench):
+    bench.remembering()
+    bench.engine.holding = True
+    await subscribe(bench, key())
+    for pause_s in 1.5, 1:
+        await advance(pause_s)
+        await bench.node.keep_house()
+    await settle()
+    assert bench.engine.times_of(AnnounceNames) == [0, 2.5]
+    assert await timed(bench.node.close()) == (None, 0)
+
+
+async def test_a_node_that_drains_announces_nothing_more(bench):
+    bench.remembering()
+    await subscribe(bench, key(), key(region="us"))
+    await bench.node.forget_names("post", "", deadline_s=bench.deadline_s)
+    bench.node.begin_drain()
+    await settle()
+    assert bench.engine.state.state.announced == {}
+
+
+async def test_no_name_is_reported_while_an_announcement_is_on_its_way(bench):
+    # semantics: N3
+    reported = bench.node.names.of_branches
+    assert reported(MISTYPED) == (), "before the upgrade"
+    bench.remembering()
+    bench.engine.holding = True
+    await subscribe(bench, key())
+    assert reported(MISTYPED) == ()
+    bench.engine.commit()
+    await settle()
+    assert [(one.service, one.nearest) for one in reported(MISTYPED)] == [("posts", "post")]
+
+
+@pytest.mark.parametrize(
+    ("expects", "known", "count"), [(True, [], 1), (False, [], 0), (False, [("post", "eu")], 1)]
+)
+async def test_a_node_may_be_told_to_expect_no_monitors_until_the_first_one_comes(
+    bench, expects, known, count
+):
+    # semantics: N3
+    bench.remembering(*known)
+    if not expects:
+        bench.node.names.expects_monitors = False
+    assert len(bench.node.names.of_branches(MISTYPED)) == count
+
+
+async def test_without_monitors_a_wait_is_compared_only_with_its_own_request(bench):
+    # semantics: N2
+    bench.remembering()
+    of_wait = bench.node.names.of_wait
+    assert of_wait(R1, scope("post", region="eu")) == ()
+    bench.opened(*MISTYPED)
+    assert [(one.service, one.nearest) for one in of_wait(R1, scope("post"))] == [("post", "posts")]
+    bench.opened(branch("right", "eu"))
+    assert of_wait(R1, scope("post", region="eu")) == ()

@@ -1,0 +1,148 @@
+"""What keeps the pulse going, and what the leader drops to make room (semantics L1, L2, T2)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from node_bench import R1, NodeBench, branch, close, scope, timed
+
+from chaos.benches.virtual_time import advance
+from rendezvous_raft.core.commands import (
+    EVIDENCE_VERSION,
+    BeginPast,
+    BeginWait,
+    EvictRequests,
+    ExpireRequests,
+    JoinGroup,
+    LookUpBranches,
+    Pulse,
+    WantedBranch,
+)
+from rendezvous_raft.core.model import BRANCH_BYTES, REQUEST_BYTES
+from rendezvous_raft.node.expiry import Expiry
+from rendezvous_raft.protocol.limits import NodeLimits, StateLimits
+from rendezvous_raft.types import identity_text
+
+
+async def test_an_open_node_pulses_once_per_interval(bench):
+    # semantics: L1
+    bench.opened(branch("b"))
+    await bench.node.open()
+    await advance(3.5)
+    assert bench.engine.times_of(Pulse) == [2, 3]
+
+
+async def test_a_pulse_without_a_majority_is_given_up_after_two_intervals(bench):
+    # semantics: L1
+    bench.opened(branch("b"))
+    await bench.pulses(1)
+    bench.engine.holding = True
+    await advance(1)
+    assert await timed(bench.node.keep_house()) == (None, 2)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        BeginWait(b"1", "lease", R1, "n9", scope(zone="z"), 3_000),
+        JoinGroup(b"1", "member", "post", "eu", "g", (), "n9", 3_000),
+        LookUpBranches(b"1", (WantedBranch("b", R1, "post"),), 0),
+    ],
+    ids=lambda command: type(command).__name__,
+)
+async def test_time_passes_in_a_cluster_without_requests_until_the_last_thing_ends(bench, command):
+    # semantics: L1
+    bench.engine.state.limits = StateLimits(look_up_ttl_ms=3_000)
+    bench.remembering(("post", "eu"))
+    bench.elsewhere(command)
+    await bench.pulses(6)
+    assert bench.engine.times_of(Pulse) == [2, 3, 4]
+
+
+async def test_the_first_command_of_a_cluster_gets_a_pulse_although_it_stored_nothing(bench):
+    bench.engine.state.state.version = bench.engine.command_version = 1
+    bench.elsewhere(bench.closing(close("unknown")))
+    await bench.pulses(4)
+    assert bench.engine.times_of(Pulse) == [2]
+
+
+@pytest.mark.parametrize("version", [EVIDENCE_VERSION - 1, EVIDENCE_VERSION])
+async def test_the_past_begins_once_as_soon_as_all_members_can_keep_it(bench, version):
+    # semantics: T6
+    bench.engine.state.state.version, bench.engine.command_version = 1, version
+    await bench.pulses(3)
+    assert bench.engine.times_of(BeginPast) == [1] * (version == EVIDENCE_VERSION)
+
+
+async def test_a_restored_state_gets_a_past_of_its_new_cluster(bench):
+    # semantics: T6
+    bench.remembering()
+    bench.engine.identity += 1
+    await bench.pulses(3)
+    assert bench.engine.times_of(BeginPast) == [1]
+    assert bench.engine.state.state.past.identity == identity_text(bench.engine.identity)
+
+
+async def test_young_tombstones_cost_no_command():
+    # semantics: L2.3
+    bench = NodeBench(limits=NodeLimits(settled_ttl_ms=2_000, tombstone_ttl_ms=3_000))
+    bench.opened()
+    await bench.pulses(9)
+    assert bench.engine.times_of(ExpireRequests) == [3, 6]
+    await bench.close()
+
+
+async def stuck(bench, count, idle):
+    """Makes requests whose monitored branches have been open for one of the limits."""
+    bench.remembering()
+    for number in range(count):
+        bench.opened(branch(f"b{number}", "eu"), request_id=f"r{number}")
+    await bench.pulses(1)
+    bench.engine.state.state.time_ms += getattr(bench.limits, idle)
+    return bench.engine.state.state
+
+
+@pytest.mark.parametrize(("idle", "left"), [("open_ttl_ms", 15), ("settled_ttl_ms", 18)])
+async def test_too_many_requests_push_the_oldest_open_ones_out(bench, idle, left):
+    # semantics: T2
+    bench.engine.state.limits = StateLimits(requests_open_max=20)
+    state = await stuck(bench, 20, idle)
+    await bench.pulses(2)
+    assert list(state.requests) == [f"r{number}" for number in range(20 - left, 20)]
+    assert len(bench.engine.proposed_of(EvictRequests)) == 1
+
+
+async def test_one_command_evicts_as_many_small_requests_as_the_memory_needs(bench):
+    # semantics: T2
+    state = await stuck(bench, 40, "open_ttl_ms")
+    bench.engine.state_bytes_max = (state.size_bytes - 9 * (REQUEST_BYTES + BRANCH_BYTES)) * 4 // 3
+    expiry = Expiry(bench.engine, bench.limits, bench.ids, bench.node._waits)
+    await expiry.run_once(bench.deadline_s)
+    assert bench.engine.proposed_of(EvictRequests)[0].requests_max == 9
+
+
+async def test_an_overdue_request_stays_while_somebody_waits_for_it(bench):
+    # semantics: L2.2, T2
+    state = await stuck(bench, 3, "overdue_ttl_ms")
+    await bench.blocked(bench.wait(request_id="r1"))
+    await bench.pulses(1)
+    assert list(state.requests) == ["r1"]
+
+
+async def test_eviction_follows_the_agreed_size_of_a_command():
+    bench = NodeBench(limits=replace(NodeLimits(), expire_requests_max=2))
+    state = await stuck(bench, 5, "overdue_ttl_ms")
+    await bench.pulses(1)
+    assert (len(state.requests), len(bench.engine.proposed_of(EvictRequests))) == (0, 3)
+    await bench.close()
+
+
+async def test_a_past_that_is_too_large_shrinks_and_costs_no_request(bench):
+    # semantics: T2
+    state = await stuck(bench, 1, "pulse_interval_ms")
+    state.past.withdrawn.add([f"w{number}" for number in range(100)], 0)
+    bench.engine.state_bytes_max = 20 * (state.past.withdrawn_bytes - 1)
+    await bench.pulses(2)
+    assert (len(state.past.withdrawn), list(state.requests)) == (0, ["r0"])
+    assert len(bench.engine.proposed_of(EvictRequests)) == 1
