@@ -82,6 +82,11 @@ def pytest_report_header(config: pytest.Config) -> str:
     return f"seed: {config.option.seed} (replay with --seed {config.option.seed})"
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection() -> None:
+    gc.disable()  # Imports create millions of objects, and little garbage.
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     # First in, last out: it looks when all other fixtures have stopped what they started.
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
@@ -89,6 +94,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
+    gc.enable()
     gc.collect()
     gc.freeze()  # Otherwise every full collection visits thousands of tests and their modules.
 

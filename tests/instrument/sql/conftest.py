@@ -6,6 +6,11 @@ from functools import cache
 import pytest
 
 
+def pytest_itemcollected(item):
+    if "servers" in item.fixturenames:  # Otherwise each worker starts the servers of each file.
+        item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     from sql_rig import Servers  # the quick tests lack its drivers
