@@ -106,17 +106,21 @@ class Mutant:
         return "".join(difflib.unified_diff(old, new, f"a/{self.path}", f"b/{self.path}"))
 
     @functools.cached_property
-    def statement_line(self) -> int | None:
-        """The first line of the changed statement, or None if the import runs it."""
-        starts = [
-            node.lineno
+    def statements(self) -> list[range]:
+        """The lines of the statements around the change, from the inside out to its function.
+
+        Empty if the import runs the change.
+        """
+        spans = {
+            range(
+                (function.body[0] if node is function else node).lineno, (node.end_lineno or 0) + 1
+            )
             for function in ast.walk(ast.parse(self.original))
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
             for node in ast.walk(function)
-            if isinstance(node, ast.stmt) and node is not function
-            if node.lineno <= self.line <= (node.end_lineno or 0)
-        ]
-        return max(starts, default=None)
+            if isinstance(node, ast.stmt)
+        }
+        return sorted((span for span in spans if self.line in span), key=len)
 
 
 def draw(root: Path, code: Sequence[str], seed: int) -> Iterator[Mutant]:
@@ -175,12 +179,16 @@ class Suite:
     def tests_of(self, mutant: Mutant) -> dict[str, float]:
         """Returns the tests that run the mutant's line. For a constant, all that are near it."""
         by_line = self.coverage.contexts_by_lineno(str(self.tree / mutant.path))
-        if (start := mutant.statement_line) is None:
+        if not mutant.statements:
             contexts = list(itertools.chain(*by_line.values()))
             near = f"tests/{Path(mutant.path).parts[1]}/"  # other files use the constant too
             contexts += (f"{name}|" for name in self.seconds if name.startswith(near))
-        else:  # Python reports not every line of a long statement.
-            contexts = by_line.get(mutant.line) or by_line.get(start, [])
+        else:
+            # Python reports not every line of a long statement. Version 3.11 also misses some
+            # lines after an `await` that has raised. Tests that come close get their chance.
+            contexts = by_line.get(mutant.line, [])
+            for span in mutant.statements:
+                contexts = contexts or [one for line in span for one in by_line.get(line, ())]
         names = {context.rpartition("|")[0] for context in contexts}
         return {name: self.seconds[name] for name in names & self.seconds.keys()}
 
