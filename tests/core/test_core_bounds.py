@@ -13,6 +13,7 @@ from core_builders import Log, branch, scope
 from rendezvous_raft.core import batches, model, queries, snapshot
 from rendezvous_raft.core.commands import EVIDENCE_VERSION, BeginPast, RegisterRequest
 from rendezvous_raft.core.past import NOTE_BYTES, Past
+from rendezvous_raft.core.results import RequestsExpired
 from rendezvous_raft.core.sequences import InSequence, RequestOrder
 from rendezvous_raft.protocol.limits import StateLimits
 
@@ -80,6 +81,7 @@ def test_long_and_short_requests_know_the_same_names(
     assert (request.used is None) == (read_at_once == 100)
     request.is_revived = True
     assert queries.may_block(request, scope("x", dependencies=True))
+    assert not queries.may_block(request, scope("x"))
 
 
 @pytest.mark.parametrize(
@@ -258,3 +260,17 @@ def test_an_order_is_read_from_any_position_across_its_gaps(monkeypatch, sequenc
     for at in range(60):
         assert [one.sequence for one in branches.after(at)] == [n for n in sequences if n > at]
         assert list(requests.around(at)) == [n for n in sequences if n >= at - at % 4]
+
+
+@pytest.mark.parametrize(("branches_max", "more"), [(2, True), (3, False)])
+def test_an_expiry_that_has_used_up_its_branches_asks_for_another(log, branches_max, more):
+    log.machine.limits = StateLimits(expire_branches_max=branches_max)
+    assert log.expire("c", "d").result == RequestsExpired(settled=2, open=0, more=more)
+
+
+@pytest.mark.parametrize(("read_at_once", "is_kept"), [(1, True), (2, False)])
+def test_only_a_long_request_keeps_the_names_that_it_uses(monkeypatch, read_at_once, is_kept):
+    monkeypatch.setattr(queries, "BRANCHES_READ", read_at_once)
+    (log := Log()).add(branch("a"), branch("b"))
+    assert not queries.may_block(log.request(), scope("other"))
+    assert (log.request().used is not None) == is_kept

@@ -117,6 +117,15 @@ def test_two_parts_share_each_collection_and_repeat_the_counters(machine):
     assert second == ["head", "counters", "lease", "member", *common, *shares]
 
 
+@pytest.mark.parametrize("names", [[], ["w"], ["", "m"]])
+@pytest.mark.parametrize("history", [[], [True, ""], [False, "evicted"]])
+def test_names_and_history_are_written_only_if_a_request_has_some(names, history):
+    revived = [["revived", "r3", *history]] if history else []
+    request = [*OVERDUE_ROW[:-1], [[*OVERDUE, *names]]]
+    content = [CONTENT[0], request, *revived, ["open", ["r3"]]]
+    assert list(snapshot.rows(loaded(content).state))[1:-1] == content
+
+
 @pytest.mark.parametrize("row", [*PAST[1:], *SHARDING[1:]], ids=lambda row: row[0])
 def test_a_row_without_its_section_is_refused(row):
     with pytest.raises(snapshot.SnapshotError, match=rf"row \['{row[0]}', [^,]+\] cannot be read"):

@@ -11,7 +11,7 @@ from rendezvous_raft.core.memory import HASH_BYTES, ExpiredIds, Page
 from rendezvous_raft.core.past import NOTE_BYTES, Expiry, IdRange, Past
 from rendezvous_raft.core.results import Reason, RequestsExpired
 from rendezvous_raft.core.shards import Retired, Sharding
-from rendezvous_raft.protocol.limits import StateLimits, as_digits
+from rendezvous_raft.protocol.limits import StateLimits
 from rendezvous_raft.protocol.shard_map import request_id_in
 
 
@@ -115,12 +115,12 @@ def test_two_ranges_join_with_everything_between_them():
 
 
 def test_a_state_without_a_horizon_proves_no_close():
-    state, early = Log().machine.state, f"post-{as_digits(1)}{'0' * 16}"
+    state, branch_id = Log().machine.state, f"post-{ulid(0)}"
     assert evidence.begun_ms(state, "r") == 0
-    assert not evidence.is_behind_horizon(state, "r", early)
+    assert not evidence.is_behind_horizon(state, "r", branch_id)
     state.past = Past("1")
     assert evidence.begun_ms(state, "r") == 0
-    assert not any(evidence.was_closed(state, "r", one) for one in (early, "chosen"))
+    assert not any(evidence.was_closed(state, "r", one) for one in (branch_id, "chosen"))
 
 
 @pytest.mark.parametrize(("shard", "begun_ms"), [("s2", 9), ("s3", 5), ("s4", 5)])

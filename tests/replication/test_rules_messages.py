@@ -106,6 +106,16 @@ def test_a_request_to_join_is_passed_on_only_once(bench, receiver, requests):
     assert bench[receiver].raft.join_requests == requests
 
 
+def test_a_request_to_join_or_a_member_without_a_seat_is_work_for_the_leader(bench):
+    raft = bench["a"].raft
+    assert not raft.has_member_work
+    raft.asked_to_join("c", 9, "")
+    assert raft.has_member_work
+    raft.propose_membership(raft.membership.with_member(newcomer("d")))
+    raft.join_requests, raft.has_member_news = {}, False
+    assert raft.has_member_work
+
+
 def test_a_peer_that_names_no_version_has_the_first(bench):
     (raft := bench["a"].raft).peer_greeted("b", bench["b"].raft.birth)
     assert raft.command_version() == 1
@@ -211,6 +221,19 @@ def test_votes_of_an_earlier_election_or_after_its_end_count_for_nothing(bench):
     assert (raft.role, raft.leader) == (Role.FOLLOWER, "c")
 
 
+def test_a_member_keeps_its_vote_when_it_loses_or_finds_the_leader_of_the_term(bench):
+    for member in bench:
+        member.raft.withdraw()
+    bench["b"].raft.receive("a", message("commit"))
+    assert [one.raft.voted_for for one in bench] == ["a"] * 3
+
+
+def test_a_rival_of_the_same_term_does_not_end_a_candidacy(bench):
+    (raft := bench["b"].raft).receive("a", message("timeout_now"))
+    assert answers(bench, "b", "c", message("vote", 2, transfer=True)) == []
+    assert (raft.role, raft.voted_for) == (Role.CANDIDATE, "b")
+
+
 def test_the_engine_hears_once_of_each_term_and_leader():
     bench = started()
     for received in message("stale"), message("commit"), message("commit"), message("stale", 2):
@@ -269,6 +292,13 @@ def test_a_contradiction_of_a_committed_entry_stops_the_follower(follower, field
     follower.raft.receive("c", message("append", 2, **fields))
     assert follower.halted.endswith(f"contradicts the committed entry {entry}")
     assert follower.entries() == [(X, 1)] * 3
+
+
+def test_a_new_entry_is_one_write_and_a_known_one_is_none(follower):
+    before = follower.store.position
+    for _ in range(2):
+        follower.raft.receive("a", message("append", prev_index=6, entries=[(X, 1)]))
+        assert follower.store.position == before + 1
 
 
 def test_the_first_entry_is_common_to_all_histories():
@@ -389,6 +419,21 @@ def test_a_round_sends_each_follower_one_message(bench):
     bench.clock.advance(1)
     raft.tick()
     assert [one.message["entries"] for one in bench.take()] == [[[X, 1]]] * 2
+
+
+def test_a_heartbeat_checks_the_end_of_a_log_that_ends_at_the_base(bench):
+    bench["a"].log.drop_before(2)
+    bench.advance(1)
+    assert [one.message["prev_index"] for one in bench.take("append")] == [2, 2]
+
+
+def test_a_transfer_that_replaces_a_stream_begins_with_one_chunk(bench):
+    member = bench["a"]
+    member.raft.propose(b"x")
+    member.log.drop_before(3)
+    member.snapshot = 3, 1, b"the state"
+    member.raft.replicate_all()
+    assert sent(bench) == ["snapshot b", "snapshot c"]
 
 
 def test_followers_that_cannot_commit_by_themselves_get_the_commit_index_once():
@@ -534,6 +579,15 @@ def test_a_follower_that_makes_a_majority_with_the_leader_reads_without_a_round(
     bench.propose("a", b"x")
     reply = message("read_reply", index=3, read_id=7)
     assert answers(bench, "a", "b", message("read", read_id=7)) == [reply]
+
+
+def test_a_read_that_a_heartbeat_has_confirmed_needs_no_further_round(bench):
+    (raft := bench["a"].raft).request_read(7)
+    bench.clock.advance(1)
+    raft.tick()
+    raft.receive("b", message("append_reply", round=2))
+    bench["a"].turn()
+    assert (bench["a"].reads, sent(bench)) == ({7: 2}, ["append b", "append c"])
 
 
 def test_reads_start_one_round_after_the_last_and_none_after_the_leadership():

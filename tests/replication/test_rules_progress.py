@@ -313,3 +313,12 @@ def test_a_member_that_has_given_up_its_attempt_refuses_nobody():
     assert [votes.refuses(worse, own=own, now_s=at_s) for at_s in (2, 3)] == [True, False]
     votes.support(better, now_s=1, step_s=3)
     assert not any([votes.is_asking, votes.refuses(worse, own=own, now_s=2)])
+
+
+@pytest.mark.parametrize(
+    ("read_only", "room", "expected"),
+    [(None, True, True), (None, False, False), ("full", True, False)],
+)
+def test_a_disk_has_room_if_it_takes_entries_and_another_segment(member, read_only, room, expected):
+    member.store.read_only, member.store.room = read_only, room
+    assert member.log.has_room() == expected
