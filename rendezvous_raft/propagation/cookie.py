@@ -82,7 +82,8 @@ class BrowserCookie:
     def _with_lost(self, header: str) -> str:
         """Returns a `Cookie` header with the values that have not arrived. See `receipts.py`."""
         for token in self._receipts.lost(header, self._is_missing):
-            report_drop("cookie", LOST_ON_THE_WAY)
+            if self._receipts.is_repeated(token, self._is_missing):
+                report_drop("cookie", LOST_ON_THE_WAY)
             header += f";{NAME}={token}"
         return header
 

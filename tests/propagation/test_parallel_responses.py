@@ -86,6 +86,8 @@ def test_the_writer_notices_that_only_the_cookie_of_the_application_has_arrived(
 ):
     site, drops = replace(COOKIE), []
     monkeypatch.setattr(cookie, "report_drop", lambda *drop: drops.append(drop))
+    write({}, site, own="first" * 4), visit({"session": "first" * 4}, site)
+    assert not drops, "one loss may be a cookie that several browsers share"
     marker, cookies = write(before, site, own=own)
     jar = before | {name: text for name, text in cookies.items() if arrives(name)}
     jar |= {"session": own} if arrives("session") else {}
@@ -107,6 +109,28 @@ def test_a_cookie_that_many_browsers_share_is_no_sign_of_a_loss(monkeypatch, has
     else:
         write({}, site, own=shared["session"])
     assert known_to(site, shared) == (set(), False)
+
+
+def test_a_shared_cookie_that_a_stranger_brings_first_causes_no_warning(monkeypatch):
+    site, now_s = replace(COOKIE), cookie.time()
+    monkeypatch.setattr(cookie, "report_drop", lambda *_: pytest.fail("nothing is lost"))
+    for value in ("analytics-allowed", "analytics-refused"):
+        visit(stranger := {"session": value}, site)
+        write({}, site, own=value)
+        assert known_to(site, stranger) == (set(), False)
+    for hours, value in enumerate(("new-to-this-process", "also-new-to-this-process")):
+        monkeypatch.setattr(cookie, "time", lambda hours=hours: now_s + 3_600 * hours)
+        write({}, site, own=value)
+        visit({"session": value}, site), visit({"session": value}, site)
+
+
+def test_a_process_remembers_only_so_many_cookies_of_requests(monkeypatch):
+    monkeypatch.setattr(receipts, "SEEN_MAX", 2)
+    site = replace(COOKIE)
+    for own in ("a" * 16, "b", "c", "d"):
+        visit({"session": own}, site)
+    marker, _ = write({}, site, own="a" * 16)
+    assert known_to(site, {"session": "a" * 16})[0] == {marker}
 
 
 def test_a_receipt_expires_and_gives_way(monkeypatch):
