@@ -22,8 +22,9 @@ _LOST = (
     " tasks that name it. If Redis has evicted its marker, set maxmemory-policy to noeviction"
 )
 _NO_PRIMARY = (
-    "For a checkpoint, the process must reach the primary as a user who may write markers. If the"
-    " application does not name the primary, set `primary` in the rule"
+    "For a checkpoint, the process must reach the primary as a user who may write markers. In SQL,"
+    f" that takes SELECT, INSERT and DELETE on {MARKER_TABLE}. If the application does not name the"
+    " primary, set `primary` in the rule"
 )
 REMEDIES = {
     Gap.LOST: _LOST,

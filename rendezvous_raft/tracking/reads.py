@@ -135,7 +135,7 @@ class Reader:
             rules, start = tuple(rules), None
             if source is not None and (lasting := self._starting(session)):
                 is_replica = await resolved(source.is_replica())
-                start = starts.StartingRead(lasting, source, rules, is_replica=is_replica)
+                start = starts.StartingRead(lasting, source, is_replica=is_replica)
             has_moved = await self._wait(
                 session, rules, source, start, is_async=is_async, decides=decides
             )
@@ -401,9 +401,7 @@ class _Read:
         warning = str(error).removeprefix("nothing was read: ")
         remedy = f". {problems.REMEDIES[gap]}" if gap in problems.REMEDIES else ""
         if self._start is not None:
-            self._start.note_failure(warning + remedy if _is_optional(needs) else "")
-            if _is_optional(needs):
-                return
+            self._start.note_failure()
         if remedy:
             remedy += ". Further such reads are only counted"
             is_news = problems.reported.add((gap, self._rule.service))
@@ -411,6 +409,7 @@ class _Read:
             is_news = not self._memory.has_warned
         warning = f"at {place_in_application()}, {warning}{remedy}" if is_news else ""
         reason = Reason.COOKIE if self._is_cookie(needs) else evidence.reason_of(error)
+        reason = Reason.NO_REQUEST if _is_optional(needs) else reason
         evidence.count(reason or Reason.UNAVAILABLE, warning)
         self._memory.has_warned = True
 
@@ -723,7 +722,9 @@ class _Read:
         if not (self._has_paused or self._has_tried_move):
             return
         now_s = clock.monotonic()
-        is_free = now_s - self._began_s < FREE_S and not (self._proceeds or self.problems)
+        # The many short waits of a script must not add up to a warning about a healthy replica.
+        free_s = GRACE_S if self._session.is_lasting else 0.0 if self._proceeds else FREE_S
+        is_free = now_s - self._began_s < free_s and not self.problems
         if not is_free or self._rule.primary_after:
             for budget in {self._budget(one) for one in self._needs if not _is_optional(one)}:
                 budget.charge(self._began_s, now_s)

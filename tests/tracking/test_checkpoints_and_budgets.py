@@ -7,9 +7,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from tracking_bench import LENIENT, MOVING, STRICT, request
+from tracking_bench import LENIENT, MOVING, STRICT, answering, request
 
 from rendezvous_raft.tracking import checkpoints, problems
+from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.budgets import Budget
 from rendezvous_raft.tracking.checkpoints import Line
 from rendezvous_raft.tracking.flavors import run_now
@@ -80,6 +81,72 @@ def test_a_read_gives_up_on_the_checkpoint_of_another(server, monkeypatch):
     line, failures = Line(), []
     take(line, SimpleNamespace(commit=commit), 0)
     assert [one.is_silent for one in failures] == [True]
+
+
+async def test_a_task_waits_for_three_steps_of_the_checkpoint_of_another(world, monkeypatch):
+    async def commit(*_):
+        failures.append((await line.take(None, STRICT, 0, proceeds=False, is_async=True)).failure)
+        return "shop-1"
+
+    async def time_out(future, timeout_s):
+        limits_s.append(timeout_s)
+        future.cancel()
+        raise TimeoutError
+
+    monkeypatch.setattr(asyncio, "wait_for", time_out)
+    line, failures, limits_s = Line(), [], []
+    own = await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
+    assert (own.branch_id, limits_s) == ("shop-1", [3 * STRICT.timeout])
+    assert [one.is_silent for one in failures] == [True]
+
+
+async def test_a_read_that_blocks_its_loop_waits_for_no_task(server):
+    async def commit(*_):
+        return take(line, server, 0).branch_id
+
+    line = Line()
+    own = await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
+    assert [own.branch_id] == list(server.arrivals_s)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_silent"),
+    [(NoCheckpoint("x", is_silent=True), True), (NoCheckpoint("x"), False), (OSError("x"), False)],
+)
+def test_any_error_of_a_driver_becomes_a_failure_without_a_traceback(world, error, is_silent):
+    failure = take(Line(), SimpleNamespace(commit=answering(error)), 0).failure
+    assert (str(failure), failure.is_silent, failure.__traceback__) == ("x", is_silent, None)
+
+
+def test_the_statements_of_a_checkpoint_are_not_instrumented(world):
+    async def commit(*_):
+        return f"suppressed: {is_suppressed()}"
+
+    assert take(Line(), SimpleNamespace(commit=commit), 0).branch_id == "suppressed: True"
+
+
+@pytest.mark.parametrize(
+    ("uses", "late_s"),
+    [([], 0), ([1], 0), ([1, 1], 0.25), ([1, 1, 1, 1], 0.5), ([1, 1, 0], 0), ([1, 0, 1], 0)],
+)
+def test_a_server_counts_as_late_for_as_long_again_as_reads_have_moved(world, uses, late_s):
+    line, eighths = Line(), []
+    for has_moved in uses:
+        world.sleep(0.25)
+        line.note_use(has_moved=bool(has_moved))
+    for _ in range(8):
+        eighths.append(line.is_late())
+        world.sleep(0.125)
+    assert sum(eighths) / 8 == late_s
+
+
+def test_a_child_process_and_another_server_get_their_own_line(server, monkeypatch):
+    known = checkpoints.Checkpoints()
+    first = known.line(server, STRICT)
+    assert known.line(SimpleNamespace(key="other"), STRICT) is not first
+    assert known.line(server, STRICT) is first
+    monkeypatch.setattr(checkpoints, "os", SimpleNamespace(getpid=lambda: -1))
+    assert known.line(server, STRICT) is not first
 
 
 def test_a_server_counts_as_stuck_for_half_a_minute(world):

@@ -248,8 +248,8 @@ def starting(*, is_server=False):
 @pytest.mark.parametrize(
     ("kind", "minutes"),
     [
-        ("script", [(100, 10), (200, 20)]),
-        ("fresh script", [(100, 0), (200, 10)]),
+        ("script", [(100, 0), (200, 0)]),
+        ("fresh script", [(100, 0), (200, 0)]),
         ("migration", [(100, 10), (200, 20)]),
         ("server", [(100, 10), (100, 120)]),
     ],
@@ -267,29 +267,73 @@ def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypat
             replica.sleep(SCRIPT_S)
 
 
-def test_a_busy_command_is_quiet_while_each_read_has_its_checkpoint(replica, costs):
-    replica.lag_s, rule = 0.005, Rule(service="shop", **generated())
+@pytest.mark.parametrize(
+    ("lag_s", "own", "is_fresh"),
+    [(0.005, 1_000, False), (0, 1_000, True), (0.1, 23, False), (0.1, 23, True)],
+)
+def test_a_busy_command_is_quiet_and_shares_a_checkpoint_for_a_second(
+    replica, costs, lag_s, own, is_fresh
+):
+    replica.lag_s, rule, ages_s = lag_s, Rule(service="shop", **generated(), fresh=is_fresh), []
     with starting():
-        assert sum(replica.read(rule) for _ in range(1_000)) > starts.PATIENCE_S
-        assert (len(replica.committed_s), costs.counted, costs.warnings) == (1_000, {}, [])
+        for _ in range(own + 110):
+            replica.sleep(0.02)
+            began_s = replica.now_s
+            replica.read(rule)
+            ages_s.append(began_s - max(replica.committed_s.values()))
+    assert (costs.counted, costs.warnings) == ({}, [])
+    assert max(ages_s[:own]) < 0 < ages_s[own], "the first reads have a checkpoint each"
+    assert max(ages_s) == pytest.approx(1 + lag_s, abs=0.03)
+    assert len(replica.committed_s) == own + 2
+
+
+@pytest.mark.parametrize("is_fresh", [False, True])
+def test_a_busy_command_is_counted_from_a_second_after_its_replica_has_stopped(
+    replica, costs, monkeypatch, is_fresh
+):
+    monkeypatch.setattr(starts, "READS_MAX", 1)
+    rule, totals = Rule(service="shop", **generated(), fresh=is_fresh), []
+    with starting():
         replica.read(rule)
-    assert costs.counted == {"no_request": 1}
-    assert "`fresh()` block" in costs.warnings[0]
+        replica.look = lambda _, ids: [one for one in ids if one == "shop-0"]
+        for pause_s in (0.9, 0.1, 0, 30):
+            replica.sleep(pause_s)
+            replica.read(rule)
+            totals.append(costs.counted.total())
+    assert totals == [0, 1, 2, 3]
+    assert "lacks the write" in costs.warnings[0]
 
 
-def test_a_command_blames_a_stuck_replica_and_not_its_own_reads(replica, monkeypatch):
-    causes = []
-    monkeypatch.setattr(starts.unprotected, "count", lambda _, __, cause: causes.append(cause))
-    replica.lag_s, rule = math.inf, Rule(service="shop", **generated())
+@pytest.mark.parametrize("is_fresh", [False, True])
+def test_a_slow_replica_delays_a_command_by_ten_seconds_a_minute(replica, costs, is_fresh):
+    replica.lag_s, waits_s = 1.5, []
+    rule = Rule(service="shop", timeout=60, fresh=is_fresh)
     with starting():
-        replica.read(rule), replica.read(rule)
-    assert "lacks the write" in causes[0]
-    assert "the last one failed or was late" in causes[1]
+        for _ in range(20):
+            waits_s.append(replica.read(rule))
+            replica.sleep(1)
+    assert waits_s == pytest.approx([1.5] * 7 + [0] * 13, abs=0.01)
+    assert costs.counted == {"no_request": 13}
+    assert ["Check the replica's lag" in one for one in costs.warnings] == [True]
+
+
+def test_a_command_without_checkpoints_names_the_cause_once(replica, costs, monkeypatch):
+    monkeypatch.setattr(unprotected, "place_in_application", iter("abcd").__next__)
+    replica.is_down, rule = True, Rule(service="shop", **generated())
+    with starting():
+        for pause_s in (0, SCRIPT_S, 0, SCRIPT_S):
+            replica.read(rule)
+            replica.sleep(pause_s)
+        replica.is_down = False
+        replica.read(rule)
+    assert costs.counted == {"no_request": 4}
+    (warning,) = costs.warnings
+    assert "is up to date: down. For a checkpoint, the process must" in warning
 
 
 @pytest.mark.parametrize(
     ("lag_s", "is_down", "waited_s", "counted"),
-    [(0.3, False, 2.1, 43), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
+    [(0.3, False, 2.1, 0), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
 )
 @pytest.mark.parametrize("fields", [{}, {"fresh": True, "fresh_paths": ["/keys"]}])
 def test_a_command_that_is_not_fresh_waits_little_and_never_moves(

@@ -9,7 +9,8 @@ from tracking_bench import HERE, STRICT, begin_write, context, request
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import use_session
-from rendezvous_raft.tracking import blocks, unprotected
+from rendezvous_raft.tracking import blocks, starts, unprotected
+from rendezvous_raft.tracking import lasting as lasting_module
 from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
 from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
 
@@ -35,6 +36,43 @@ def test_markers_expire_after_ten_minutes_unless_their_transaction_is_open(world
     assert (list(session.markers), committed_markers([session])) == ([still_open], {})
     session.continue_in_child()
     assert not session.markers
+
+
+def test_a_marker_lasts_ten_minutes_from_the_sweep_that_first_finds_it(world):
+    (session := lasting()).swept().inherit({"shop-1": HERE})
+    for pause_s, expected in (9.5, 1), (0.5, 1), (599.5, 1), (9.5, 1), (0.5, 0):
+        world.sleep(pause_s)
+        assert len(session.swept().markers) == expected
+
+
+def test_the_open_transaction_of_a_callee_is_remembered(world):
+    (session := lasting()).learn(context("shop-1"))
+    assert not session.swept().others_open
+    for answer in (context("shop-2", uncommitted=("shop-2",)), context("shop-3")):
+        session.learn(answer)
+        assert session.others_open
+
+
+def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_allowance(server, monkeypatch):
+    monkeypatch.setattr(starts, "READS_MAX", 1)
+    session = starting(committed := server.write(), is_server=True)
+    assert [server.read(session)[0] for _ in "12"] == ["read", "no_request"]
+    monkeypatch.setattr(lasting_module, "_all", [session])
+    begin_write(session)
+    lasting_module._after_fork()
+    assert (list(session.markers), session.context.lineage.uncommitted) == ([committed], None)
+    assert server.read(session)[0] == "read"
+
+
+def test_what_happens_in_a_fresh_block_holds_after_it(world):
+    session = starting("shop-1")
+    world.sleep(60)
+    block = session.fresh_from_now()
+    assert (session.is_starting, block.is_starting) == (True, False)
+    block.note_checkpoint()
+    assert (session.unprotected, block.unprotected) == ("", "")
+    block.note_loss()
+    assert (session.unprotected, session.is_complete) == ("no_request", False)
 
 
 def test_the_oldest_marker_gives_way_and_leaves_a_doubt_for_a_while(world):
@@ -157,6 +195,38 @@ def test_the_two_waits_of_one_read_share_a_checkpoint(server, world, decides, pa
     world.sleep(pause_s)
     server.read(session)
     assert len(server.checkpoints) == checkpoints
+
+
+def test_waits_that_never_end_a_read_do_not_keep_one_checkpoint_alive(server, world):
+    async def is_primary(_):
+        world.sleep(0.001)
+        return False
+
+    session, server.is_primary = starting(), is_primary
+    for _ in range(3):
+        server.read(session, decides=False)
+        world.sleep(0.6)
+    server.read(session)
+    assert len(server.checkpoints) == 2
+
+
+@pytest.mark.parametrize(("lag_s", "outcome"), [(0.02, "read"), (0.03, "timeout")])
+def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcome):
+    session, rule = starting(), replace(STRICT, timeout=0.1)
+    for _ in range(8):
+        session.inherit({server.write(lag_s): HERE})
+        last = server.read(session, rule)[0]
+    assert last == outcome
+
+
+def test_each_replica_has_its_own_allowance_and_their_number_is_bounded(server, monkeypatch):
+    monkeypatch.setattr(starts, "READS_MAX", 1)
+    monkeypatch.setattr(starts, "SERVERS_MAX", 2)
+    session, source, outcomes = starting(is_server=True), server.source, []
+    for name in "ababca":
+        server.source = lambda name=name: replace(source(), server=name)
+        outcomes.append(server.read(session)[0] == "read")
+    assert outcomes == [True, True, False, False, True, True]
 
 
 @pytest.mark.parametrize(("lag_s", "outcome"), [(0, "read"), (9, "no_request")])

@@ -138,6 +138,28 @@ def test_a_healthy_start_is_quiet_and_right(rig, costs, script, monkeypatch, aut
     assert (costs.counted, costs.warnings) == ({}, [])
 
 
+@using(BOTH)
+def test_a_user_who_may_only_read_is_counted_and_gets_the_remedy_once(
+    rig, costs, script, monkeypatch
+):
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
+    monkeypatch.setattr(unprotected, "place_in_application", iter("abc").__next__)
+    is_mysql = rig.servers.is_mysql
+    tables = "app.*" if is_mysql else "items, rendezvous_branches"
+    rig.sql("CREATE USER analyst", f"GRANT SELECT ON {tables} TO analyst")
+    rig.callback(rig.sql, *["DROP OWNED BY analyst"] * (not is_mysql), "DROP USER analyst")
+    rig.servers.replicate()
+    patches = rig.instrument(standalone=True, primary=rig.servers.pair[0], **generated())
+    monkeypatch.setattr(patches.primaries, "configured", tuple)
+    replica = rig.connect(url=rig.servers.urls["us"].replace("//app@", "//analyst@"))
+    script()
+    assert [replica.execute(READ) for _ in range(3)] == [[], [], []]
+    assert costs.counted == {"no_request": 3}
+    (warning,) = costs.warnings
+    assert "denied" in warning
+    assert "SELECT, INSERT and DELETE on rendezvous_branches" in warning
+
+
 @using(MOVING)
 def test_a_fresh_command_sees_earlier_commits(rig, costs, script, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
@@ -321,9 +343,9 @@ elif __name__ == "__main__":
 REPORT = """
 import os, psycopg
 from rendezvous_raft.tracking import checkpoints, starts
-checkpoints.ANSWER_S = starts.PATIENCE_S = 60.0
+checkpoints.ANSWER_S = starts.PATIENCE_S = starts.WAITS_S_MAX = 60.0
 with psycopg.connect(os.environ["URLS"].split()[1], autocommit=True) as replica:
-    print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(150)})
+    print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(1_100)})
 """
 
 
