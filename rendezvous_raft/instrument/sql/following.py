@@ -19,6 +19,10 @@ reader's server is read-only, the primary has its newest marker, and one of thes
 - A marker that this process has written on the primary has arrived. A recent copy has that marker
   too, so the caller also makes sure that no other server could be the source.
 
+Neither overrules a sign of a copy: another system identifier, a later timeline or another id of the
+table in PostgreSQL, and a MySQL that has never applied a transaction of another server. A copy
+without such a sign, and without a recent marker of its own, equals a replica that is stuck.
+
 This decides only where a read may go. The markers remain the evidence that it sees a write.
 """
 # ruff: noqa: S608 - only constants, and values that `literals` has checked
@@ -201,7 +205,7 @@ class Replica(ABC):
     async def _read_markers(self, written: Sequence[str]) -> _Markers | None:
         """Begins the second layer. None: the replica does not show its markers."""
         dialect, table = self._aside.dialect, self._table
-        database = "''" if dialect.is_mysql else "current_database()::text"
+        database = "''" if dialect.is_mysql else _DATABASE.format(table.replace("'", "''"))
         own = literals(next(batches(filter(is_plain, reversed(written))), [""]))
         rows = await self._aside.ask(_MARKERS.format(table=table, database=database, own=own))
         if not (rows and all(map(is_plain, rows[0][1:]))):
@@ -306,6 +310,12 @@ class _Standby(Replica):
             if after is None or proof.has_other_source(after, primary):
                 self.remedy = "The replica seems to receive its log from another server"
                 return Verdict.UNKNOWN
+        elif (own := await self._aside.ask_if_allowed(_HISTORY)) and (
+            theirs := await ask_primary(_HISTORY)
+        ):
+            (system, timeline), (their_system, their_timeline) = own[0], theirs[0]
+            if system != their_system or int(timeline) > int(their_timeline):
+                raise Unrelated(_OTHER_HISTORY)
         proof.shared_s = SHARED_S
         if (markers := await self._read_markers(written)) is None:
             return Verdict.UNKNOWN
@@ -370,6 +380,9 @@ class _MysqlReplica(Replica):
             if row[_SOURCE_ID] != server_id or (uuid and uuid != row[_SOURCE_UUID]):
                 raise Unrelated("the replica has another source. Let it follow the primary itself")
         applied = _applied(self._variables)
+        has_other_feed = _is_on(self._variables, "innodb_read_only", "wsrep_on")  # Aurora, Galera
+        if written and not (applied or self._sources or self._is_running or has_other_feed):
+            raise Unrelated(_OTHER_HISTORY)  # It has never replicated, as a restored dump.
         from_there = [one for one in applied if not uuid and one.endswith(f"-{server_id}")]
         for one in from_there if self._sources else applied:
             if one != uuid and applied[one] > written.get(one, 0):
@@ -416,6 +429,13 @@ _MARKERS = f"""SELECT {{database}},
   COALESCE((SELECT MIN(branch_id) FROM {{table}}
     WHERE branch_id IN ({{own}}) AND {_IS_KEPT}), '')"""
 """The name and the id of a replica's data, its newest marker, and one of ours that has arrived."""
+_DATABASE = "CONCAT(current_database(), '/', '{}'::regclass::oid)"
+"""A standby has the same id for each table as its primary. A restored dump assigns new ones."""
+_HISTORY = (
+    "SELECT (pg_control_system()).system_identifier::text,"
+    " (pg_control_checkpoint()).timeline_id::text"
+)
+"""For servers that hide their positions. A standby learns its checkpoints from its primary."""
 _IS_STANDBY = "SELECT pg_postmaster_start_time()::text WHERE pg_is_in_recovery()"
 _POSITION = """
 SELECT {system} || '/' || current_database(), extract(epoch FROM pg_postmaster_start_time())::text,
@@ -457,7 +477,7 @@ _OF_PRIMARY = {
 
 _VARIABLES = (
     "SHOW GLOBAL VARIABLES WHERE Variable_name REGEXP '^(server_id|server_uuid|(innodb_)?read_only"
-    "|gtid_executed|gtid_slave_pos|replicate_.*_(db|table))$'"
+    "|wsrep_on|gtid_executed|gtid_slave_pos|replicate_.*_(db|table))$'"
 )
 _OF_MYSQL = "CONCAT(@@server_id), @@server_uuid, @@global.gtid_executed"
 _OF_MARIADB = "CONCAT(@@server_id), '', @@global.gtid_binlog_state"

@@ -16,7 +16,20 @@ import pytest
 import sqlalchemy
 from django.db.backends.postgresql.base import DatabaseWrapper
 from sql_applications import DJANGO, ORIGIN, Application, copy_of, request
-from sql_rig import BOTH, BUMP, INSERT, MYSQL, READ, ROWS, Proxy, long, mysql_options, using
+from sql_rig import (
+    BOTH,
+    BUMP,
+    INSERT,
+    MYSQL,
+    READ,
+    ROWS,
+    Proxy,
+    Servers,
+    address_of,
+    long,
+    mysql_options,
+    using,
+)
 from sqlalchemy.ext.asyncio import create_async_engine
 from support.waiting import until_sync
 
@@ -27,11 +40,14 @@ from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 from rendezvous_raft.instrument.sql.twins import twins
 from rendezvous_raft.tracking import checkpoints, problems
+from rendezvous_raft.tracking.sources import NoCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 MAPPERS = [DJANGO, "mysql+pymysql"]
 POSITIONS = "FUNCTION pg_last_wal_receive_lsn, pg_current_wal_flush_lsn"
+RESTORE_MARKERS = """ALTER TABLE rendezvous_branches RENAME TO dumped;
+CREATE TABLE rendezvous_branches AS TABLE dumped"""
 MOVED, STAYED = {"moved": 1}, {"guessed": 1}
 
 
@@ -119,6 +135,42 @@ def test_the_replica_of_a_recent_copy_never_gets_the_rows_of_the_original(rig, h
     assert visit(writer, add(copy_of(rig, copy, follows=True))) == STAYED
 
 
+@pytest.mark.parametrize("sign", ["system", "timeline", "table"])
+@using([DJANGO])
+def test_a_named_standby_of_a_copy_never_gets_the_rows_of_the_original(
+    rig, hidden, start, tmp_path, caplog, sign
+):
+    original = rig.servers.urls["eu"]
+    if sign == "system":  # as a dump in a new server, where the table happens to get the same id
+        other = Servers(rig, tmp_path, "")
+        other.sql(ORIGIN, INSERT, f"REVOKE EXECUTE ON {POSITIONS} FROM PUBLIC")
+        other.replicate()
+        standby = other.urls["us"]
+    else:
+        copy = copy_of(rig, original, follows=sign == "timeline")
+        with psycopg.connect(copy.replace("//app@", "//postgres@"), autocommit=True) as admin:
+            admin.execute("SELECT pg_promote()" if sign == "timeline" else RESTORE_MARKERS)
+        standby = copy_of(rig, copy, follows=True)
+    add = start(pairs=[[address_of(original), address_of(standby)]])
+    with request() as counts:
+        add(original)(BUMP)
+        assert add(standby)(READ)[0] == ROWS
+    cause = "was copied or restored" if sign == "system" else "another history"
+    assert (counts, cause in caplog.text) == (STAYED, True)
+
+
+@pytest.mark.parametrize("rig", ["mysql+pymysql"], indirect=True)
+def test_a_named_dump_never_gets_the_rows_of_the_original(rig, start, tmp_path, caplog):
+    other = Servers(rig, tmp_path, rig.servers.kind)
+    other.sql(ORIGIN, INSERT, "SET GLOBAL read_only = 1")
+    original, dump = rig.servers.urls["eu"], other.urls["eu"]
+    add = start(pairs=[[address_of(original), address_of(dump)]])
+    with request() as counts:
+        add(original)(BUMP)
+        assert add(dump)(READ)[0] == ROWS
+    assert (counts, "another history" in caplog.text) == (STAYED, True)
+
+
 @pytest.mark.parametrize(("table", "expected"), [("mysql.rds_x", MOVED), ("app.notes", STAYED)])
 @pytest.mark.parametrize("rig", ["mysql+pymysql"], indirect=True)
 def test_only_a_filter_of_the_applications_data_keeps_reads_back(rig, start, table, expected):
@@ -161,6 +213,31 @@ def test_a_named_replica_that_is_a_primary_causes_one_warning(rig, start, caplog
         with request():
             reader(READ)
     assert caplog.text.count("as a replica, but it is a primary") == has_swapped
+
+
+@pytest.mark.parametrize(("is_silent", "attempts"), [(False, 3), (True, 1)])
+@using([DJANGO])
+def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
+    rig, start, monkeypatch, caplog, is_silent, attempts
+):
+    async def unreachable(_upstream, target, _step):
+        """A stand-in for the connection to a server that is down, or does not answer."""
+        asked.append(target.address.port)
+        raise NoCheckpoint("unreachable", is_silent=is_silent)
+
+    monkeypatch.setattr(upstream, "CHOICE_S", 0.0)
+    monkeypatch.setattr(upstream.SqlUpstream, "_on", unreachable)
+    upstream._warn_of_promotion.cache_clear()
+    pair, asked, rounds = rig.servers.pair[::-1], [], []
+    reader = start(fresh=True, pairs=[pair], primary=pair[0])(rig.servers.urls["eu"])
+    for _ in range(3):
+        with request() as counts:
+            assert reader(READ)[0] == ROWS
+        rounds.append(len(asked))
+        assert not counts
+    assert set(asked) == {urlsplit(rig.servers.urls["us"]).port}
+    assert len(set(rounds)) == attempts
+    assert caplog.text.count("as a replica, but it is a primary") == 1
 
 
 # Writes
