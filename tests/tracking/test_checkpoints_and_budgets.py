@@ -100,6 +100,16 @@ async def test_a_task_waits_for_three_steps_of_the_checkpoint_of_another(world, 
     assert [one.is_silent for one in failures] == [True]
 
 
+def test_a_read_does_not_wait_for_a_checkpoint_that_has_just_ended(server):
+    class Ending(list):
+        def append(self, _):
+            """A stand-in for another thread, whose checkpoint ends while this read joins it."""
+            line._in_flight.clear()
+
+    line = Line(_in_flight={False: Ending()})
+    assert [take(line, server, 0).branch_id] == list(server.arrivals_s)
+
+
 async def test_a_read_that_blocks_its_loop_waits_for_no_task(server):
     async def commit(*_):
         return take(line, server, 0).branch_id
