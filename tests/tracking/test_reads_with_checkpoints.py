@@ -7,6 +7,7 @@ from math import inf
 
 import pytest
 from tracking_bench import (
+    HERE,
     LENIENT,
     MOVING,
     STRICT,
@@ -20,7 +21,9 @@ from tracking_bench import (
 )
 
 from rendezvous_raft.context import LOST, Session
+from rendezvous_raft.tracking import starts
 from rendezvous_raft.tracking.blocks import is_suppressed
+from rendezvous_raft.tracking.lasting import LastingSession
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Snapshot
 
 YES, NO = answering(True), answering(False)
@@ -195,3 +198,34 @@ def test_a_pause_for_a_checkpoint_settles_a_connection_unless_a_node_may_know_mo
     session = session.fresh_from_now() if is_fresh else session
     assert server.read(session) == ("read", 0)
     assert server.witness.is_settled(session, "shop") == is_settled
+
+
+def starting_server(*markers):
+    return LastingSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: True, bool)
+
+
+def test_a_starting_server_beyond_its_allowance_is_counted_once_for_a_read(
+    server, monkeypatch, caplog
+):
+    monkeypatch.setattr(starts, "READS_MAX", 0)
+    session, rules = starting_server(), [STRICT, replace(STRICT, service="mail")]
+    outcomes = [server.read(session, rules, decides=decides)[0] for decides in (False, True)]
+    assert (outcomes, server.checkpoints) == (["read", "no_request"], [])
+    (warning,) = caplog.messages
+    assert "reads 'shop' outside of any request, and Rendezvous does not know" in warning
+
+
+@pytest.mark.parametrize(
+    ("has_written", "is_fresh", "reason"),
+    [(False, False, "no_request"), (True, False, "timeout"), (False, True, "timeout")],
+)
+def test_a_starting_read_is_counted_by_the_evidence_that_the_application_has_asked_for(
+    server, has_written, is_fresh, reason
+):
+    server.lag_s, rule = inf, replace(STRICT, timeout=0.1, fresh=is_fresh)
+    assert server.read(starting_server(*[new_id()] * has_written), rule) == (reason, 0.1)
+
+
+def test_a_starting_read_that_moves_is_judged_on_the_primary(server, monkeypatch):
+    monkeypatch.setattr(starts, "READS_MAX", 0)
+    assert server.read(starting_server(new_id()), MOVING, move=YES) == ("moved", 0)

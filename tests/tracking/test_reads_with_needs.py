@@ -426,6 +426,18 @@ def test_a_branch_that_is_open_needs_no_wait_to_check_for_an_eviction(
     assert node.verbs == verbs
 
 
+def test_a_blocked_read_waits_at_the_node_only_for_what_is_still_open(server, node):
+    def look(*_):
+        if node.verbs.count("wait") > 1:
+            node.add(marker, 0, locator=ELSEWHERE)
+            node.world.sleep(0.3)
+        return []
+
+    marker = node.add(new_id(), locator=ELSEWHERE)
+    assert server.read(request(**UNNAMED), look=look)[0] == "unwatched_server"
+    assert node.verbs == "describe wait wait describe"
+
+
 def test_a_mistyped_name_is_reported_by_each_read(server, node):
     node.wait_error, session = errors.UnknownName("shop"), request()
     assert [server.read(session) for _ in "12"] == [("UnknownName", 0)] * 2

@@ -195,6 +195,7 @@ def test_an_open_transaction_concerns_its_own_request_and_service():
     assert ledger.pending(session, "mail") == ledger.pending(request(marker), "shop") == []
     assert not ledger.is_left_open(marker, is_async=False)
     write.thread -= 1
+    assert ledger.is_left_open(marker, is_async=False), "the read would block the main thread"
     assert not ledger.is_left_open(marker, is_async=True)
     session.end()
     assert ledger.is_left_open(marker, is_async=True)
