@@ -1,4 +1,4 @@
-"""This checkout protects no less than the previous release, and sends no more statements.
+"""This checkout protects no less than the previous release, and only more protection costs more.
 
 pytest collects this file only if a command names it, as `scripts/release` does. It installs the
 release beside the applications, so no other test of this directory may run at the same time.
@@ -16,6 +16,8 @@ from crowds import Crowd
 from installations import PATIENCE_S, ROOT, install_rendezvous
 from visits import APPLICATIONS, MLflow
 
+from chaos.costs import ADDED_STATEMENTS_MAX
+
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * PATIENCE_S)]
 
 EDITS = 8
@@ -27,29 +29,43 @@ class Outcome:
     stale_pages: int
     on_primary: int
     on_both: int
-
-    def is_worse_than(self, old, *, old_protects):
-        if self.stale_pages != old.stale_pages:  # A page without protection is cheaper.
-            return self.stale_pages > old.stale_pages
-        # A release that misses writes on a stuck replica has not looked for them on a healthy one.
-        return self.on_primary > old.on_primary or (old_protects and self.on_both > old.on_both)
+    requests: int
+    """Of one edit, like the statements."""
 
 
 def worse_phases(old, new):
-    def protects(phase):
-        return not old[phase.replace("healthy", "stuck")].stale_pages
+    def is_worse(rules, replica):
+        before, after = old[rules, replica], new[rules, replica]
+        if after.stale_pages > before.stale_pages:
+            return True
+        protects_more = new[rules, "stuck"].stale_pages < old[rules, "stuck"].stale_pages
+        total_max = before.on_both + protects_more * ADDED_STATEMENTS_MAX * after.requests
+        if protects_more and replica == "stuck":  # Reads move, after looks whose number varies.
+            return after.on_primary > total_max
+        return after.on_primary > before.on_primary or after.on_both > total_max
 
-    return [one for one in new if new[one].is_worse_than(old[one], old_protects=protects(one))]
+    return [phase for phase in new if is_worse(*phase)]
 
 
 @pytest.mark.parametrize(
-    ("stale", "healthy", "is_worse"),
-    [(8, Outcome(0, 9, 17), False), (0, Outcome(0, 9, 17), True), (8, Outcome(0, 10, 15), True)],
+    ("stale_before", "healthy", "stuck", "worse"),
+    [
+        (0, (0, 9, 14), (0, 9, 14), []),
+        (0, (0, 9, 15), (0, 9, 15), ["healthy", "stuck"]),
+        (0, (0, 10, 14), (0, 10, 14), ["healthy", "stuck"]),
+        (0, (0, 8, 8), (1, 8, 8), ["stuck"]),
+        (8, (0, 9, 15), (8, 9, 15), ["healthy", "stuck"]),
+        (8, (0, 9, 24), (0, 24, 40), []),
+        (8, (0, 9, 25), (0, 25, 40), ["healthy", "stuck"]),
+        (8, (0, 10, 14), (0, 9, 14), ["healthy"]),
+    ],
 )
-def test_only_new_protection_may_cost_statements_on_a_healthy_replica(stale, healthy, is_worse):
-    old = {"default, healthy": Outcome(0, 9, 14), "default, stuck": Outcome(stale, 9, 14)}
-    new = {"default, healthy": healthy, "default, stuck": Outcome(0, 9, 14)}
-    assert worse_phases(old, new) == ["default, healthy"] * is_worse
+def test_only_more_protection_may_cost_more_statements(stale_before, healthy, stuck, worse):
+    def outcomes(healthy, stuck):
+        return {("any", "healthy"): Outcome(*healthy, 2), ("any", "stuck"): Outcome(*stuck, 2)}
+
+    old = outcomes((0, 9, 14), (stale_before, 9, 14))
+    assert [replica for _, replica in worse_phases(old, outcomes(healthy, stuck))] == worse
 
 
 @pytest.mark.parametrize("application", [*APPLICATIONS, MLflow()], ids=lambda one: one.name)
@@ -66,7 +82,7 @@ async def test_nothing_is_worse(application, postgres, released, tmp_path):
         outcomes.append({phase: outcome async for phase, outcome in phases(crowd, postgres)})
 
     old, new = outcomes
-    table = "".join(f"{phase}: {old[phase]} -> {new[phase]}\n" for phase in new)
+    table = "".join(f"{', '.join(phase)}: {old[phase]} -> {new[phase]}\n" for phase in new)
     print(table)  # noqa: T201 - `pytest -rP` shows it
     assert all(one.on_primary for one in (*old.values(), *new.values())), "nothing was counted"
     assert not worse_phases(old, new), table
@@ -82,4 +98,6 @@ async def phases(crowd, postgres):
                 costs = [await crowd.edit(edits=1) for _ in range(EDITS)]
                 on_primary = min(one.statements for one in costs)
                 on_both = min(one.statements + one.replica_statements for one in costs)
-                yield f"{rules}, {replica}", Outcome(len(crowd.stale_pages), on_primary, on_both)
+                requests = min(one.requests for one in costs)
+                outcome = Outcome(len(crowd.stale_pages), on_primary, on_both, requests)
+                yield (rules, replica), outcome
