@@ -10,13 +10,15 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import os
 import re
 import select
 import socket
+import sys
 import threading
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
-from importlib.util import find_spec
+from pathlib import Path
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -33,6 +35,7 @@ from support.waiting import until_sync
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
 from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
+from rendezvous_raft.instrument.sql.instrumentors import adapter
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
 from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
@@ -40,12 +43,10 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.testing import TestServer
 
 POSTGRES = ["psycopg", "psycopg_async", "psycopg2", "asyncpg"]
-MYSQL = ["pymysql"]
+MYSQL = ["pymysql", "mysqlclient"]
 SQLALCHEMY = [f"postgresql+{name}" for name in (*POSTGRES, "pg8000")]
-SQLALCHEMY += ["mysql+pymysql", "mysql+asyncmy"]
-if find_spec("MySQLdb"):  # no dependency of the tests, because it has to be compiled
-    MYSQL.append("mysqlclient")
-    SQLALCHEMY.append("mysql+mysqldb")
+SQLALCHEMY += ["mysql+pymysql", "mysql+asyncmy", "mysql+mysqldb"]
+MYSQLCLIENT = ("mysqlclient", "mysql+mysqldb")
 DRIVERS = POSTGRES + MYSQL + SQLALCHEMY
 READ = "SELECT id, n FROM items ORDER BY id"
 
@@ -77,14 +78,44 @@ ROWS = [(1, 0)]
 BOTH = ["psycopg", "pymysql"]
 
 
-def using(drivers):
-    return pytest.mark.parametrize("rig", with_oracle(drivers), indirect=True)
+def using(drivers, *, always=""):
+    return pytest.mark.parametrize("rig", with_oracle(drivers, always=always), indirect=True)
 
 
-def with_oracle(drivers):
-    """Adds Oracle's MySQL for the drivers that otherwise get MariaDB."""
+def with_oracle(drivers, *, always=""):
+    """Adds `long` cases with Oracle's MySQL for the drivers that otherwise get MariaDB.
+
+    mysqlclient gets only MariaDB. Its cases are `long` too, unless `always` names the driver.
+    """
     again = [one for one in drivers if isinstance(one, str) and "mysql" in one]
-    return [*drivers, *(long(f"{one}@oracle") for one in again)]
+    first = [long(one) if one in MYSQLCLIENT and one != always else one for one in drivers]
+    return [*first, *(long(f"{one}@oracle") for one in again if one not in MYSQLCLIENT)]
+
+
+_mysqlclient_modules = {}
+
+
+@contextmanager
+def importable_mysqlclient():
+    """Lets this process and its children import MySQLdb, but only during the block.
+
+    `scripts/test --slow` compiles it into a separate directory. Other tests must not find it,
+    because `doctor` tries every installed driver.
+    """
+    directory = Path(sys.prefix) / "mysqlclient"
+    if not directory.is_dir():
+        pytest.skip("mysqlclient is not installed; `scripts/test --slow` installs it")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(directory)
+        patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+        # The adapter keeps the classes of the first import, so later blocks get the same modules.
+        sys.modules.update(_mysqlclient_modules)
+        try:
+            yield
+        finally:
+            adapter("sqlalchemy")._engines.clear()  # later tests would take them for factories
+            for name in [one for one in sys.modules if one.partition(".")[0] == "MySQLdb"]:
+                _mysqlclient_modules[name] = sys.modules.pop(name)
 
 
 def long(value):
@@ -351,6 +382,8 @@ class Rig(ExitStack):
     def __init__(self, servers, driver):
         super().__init__()
         self.servers, self.driver, self.sql = servers, driver.partition("@")[0], servers.sql
+        if self.driver in MYSQLCLIENT:
+            self.enter_context(importable_mysqlclient())
         self.sql("DELETE FROM items", "DELETE FROM rendezvous_branches")
         servers.replicate()
         self.node = self.enter_context(TestServer(as_in_production=True))

@@ -55,7 +55,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-@pytest.mark.parametrize("driver", with_oracle(DRIVERS))
+@pytest.mark.parametrize("driver", with_oracle(DRIVERS, always="mysqlclient"))
 def test_calls_do_the_same_and_no_read_is_stale(servers, driver, autocommit):
     @settings(
         max_examples=int(os.environ.get("SQL_EXAMPLES", "5")),
@@ -109,7 +109,7 @@ def assert_tracked(rig, count):
     assert len(rig.node.open_branches()) == count
 
 
-@using(DRIVERS)
+@using(DRIVERS, always="mysqlclient")
 def test_a_read_needs_no_monitor_if_its_server_has_the_write(rig):
     rig.instrument()
     writer, reader = rig.connect(autocommit=False), rig.connect("us", autocommit=False)
@@ -375,7 +375,7 @@ def test_a_routine_that_is_called_on_a_replica_writes_no_marker(rig):
     assert_tracked(rig, 0)
 
 
-@using([*MYSQL, "mysql+pymysql"])
+@using([*MYSQL, "mysql+pymysql"], always="mysqlclient")
 def test_mysql_remembers_the_statement_and_not_its_marker(rig):
     questions = ["SELECT ROW_COUNT(), 'ROW_COUNT()'", "SHOW WARNINGS", "SELECT @@warning_count"]
 

@@ -71,7 +71,7 @@ def reading_user(rig):
     return str(sqlalchemy.make_url(rig.servers.urls["us"]).set(username=name))
 
 
-@using(WITH_TWINS)
+@using(WITH_TWINS, always="mysqlclient")
 def test_a_user_who_may_only_read_sees_the_writes_of_strangers(rig, costs):
     url = reading_user(rig)
     rig.instrument(standalone=True, fresh=True)

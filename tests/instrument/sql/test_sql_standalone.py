@@ -285,7 +285,7 @@ def test_an_engine_makes_its_first_connection_after_a_write(rig):
         assert rig.connect("us").execute(READ) == ROWS
 
 
-@using(["psycopg", "psycopg2", *MYSQL])
+@using(["psycopg", "psycopg2", *MYSQL], always="mysqlclient")
 def test_django_reads_the_primary_and_never_loads_grpc(rig, tmp_path):
     replicate_origin(rig)
     (tmp_path / "rendezvous-rules.toml").write_text(
