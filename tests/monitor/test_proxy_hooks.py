@@ -31,10 +31,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "proxies.md").read_text()
 STORES = {
-    "redis": "redis:RedisStore",
-    "postgres": "sql:PostgresStore",
-    "mysql": "sql:MysqlStore",
-    "mongodb": "mongodb:MongoDbStore",
+    "redis": "RedisStore",
+    "postgres": "PostgresStore",
+    "mysql": "MysqlStore",
+    "mongodb": "MongoDbStore",
 }
 SERVICE = r"""
 // Writes to the primary, reads from the replica, and knows nothing of Rendezvous.
@@ -65,7 +65,7 @@ class Site:
         self.directory.chmod(0o711)  # servers drop the rights of root
 
     async def start(self, kind="redis", *, node="", primary="eu"):
-        store_type = resolve_name(f"rendezvous_raft.lab.stores.{STORES[kind]}")
+        store_type = resolve_name(f"support.ordinary_stores:{STORES[kind]}")
         try:
             store = store_type(self.directory, one_way_s=0.01)
             self.store = await self.stack.enter_async_context(store)
@@ -79,7 +79,7 @@ class Site:
 
     async def start_monitor(self, node="", primary="eu"):
         watch = {"service": "posts", "region": "us", "probe": self.store.probe_settings("us")}
-        url = self.store.probe_settings(primary)["endpoints"][0]
+        url = self.store.url(primary, "writer")
         self.monitor = MonitorProcess(
             MonitorConfig(
                 endpoints=[node or self.silent_address()],  # `/v1/fresh` needs no cluster

@@ -149,6 +149,7 @@ class Members:
         self._loop = asyncio.get_running_loop() if kind is AsyncMongoClient else None
         self.clients = [kind(servers.uri(one), directConnection=True) for one in ("eu", "us")]
         self.primary, self.secondary = (client.blog.items for client in self.clients)
+        self.admins = [kind(servers.admin_url(one), directConnection=True) for one in ("eu", "us")]
 
     def run(self, result):
         if self._loop is None:
@@ -173,11 +174,11 @@ class Members:
     @contextmanager
     def paused(self):
         self.catch_up()
-        self.run(self.clients[1].admin.command("fsync", lock=True))
+        self.run(self.admins[1].admin.command("fsync", lock=True))
         try:
             yield
         finally:
-            self.run(self.clients[1].admin.command("fsyncUnlock"))
+            self.run(self.admins[1].admin.command("fsyncUnlock"))
         self.catch_up()
 
 
@@ -197,11 +198,11 @@ class InstrumentationContract:
 
     @pytest_asyncio.fixture(loop_scope="module", params=[MongoClient, AsyncMongoClient])
     async def members(self, request, servers):
-        await create_index(f"mongodb://{servers.address('eu')}/blog")
+        await create_index(servers.admin_url("eu"))
         members = Members(servers, request.param)
         await asyncio.to_thread(members.reset)
         yield members
-        for client in members.clients:
+        for client in (*members.clients, *members.admins):
             await resolved(await asyncio.to_thread(client.close))
 
     @in_thread
@@ -299,7 +300,7 @@ class InstrumentationContract:
             await insert(markers, ids, connection)
 
         async def write():
-            async with AsyncMongoClient(servers.address("eu"), w=0) as new:
+            async with AsyncMongoClient(servers.uri("eu"), w=0) as new:
                 await new.blog.items.insert_one({})
             return asyncio.current_task()
 
@@ -337,7 +338,7 @@ class InstrumentationContract:
     def test_an_aggregation_on_a_secondary_writes_to_the_primary(
         self, servers, members, client, rendezvous_server
     ):
-        both = type(members.clients[0])(servers.address("eu"), readPreference="secondary")
+        both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
         try:
             with members.paused(), client.request():
                 members.run(both.blog.items.aggregate([{"$set": {"n": 7}}, {"$merge": "items"}]))
@@ -351,7 +352,7 @@ class InstrumentationContract:
     @in_thread
     def test_standalone_a_late_secondary_sends_reads_to_the_primary(self, servers, members):
         rule = replace(POSTS, when_late="primary")
-        both = type(members.clients[0])(servers.address("eu"), readPreference="secondary")
+        both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
         patches = MongoDbInstrumentor([rule], standalone=True).instrument()
         before = moved_reads().get("posts", 0)
         try:
@@ -371,12 +372,12 @@ class InstrumentationContract:
     @in_thread
     def test_the_moved_reads_of_a_request_share_one_ping(self, servers, members, monkeypatch):
         def pings():
-            status = members.run(both.admin.command("serverStatus"))
+            status = members.run(members.admins[0].admin.command("serverStatus"))
             return status["metrics"]["commands"].get("ping", {}).get("total", 0)
 
         monkeypatch.setattr("rendezvous_raft.instrument.mongodb.ATTEMPT_S_MIN", 60.0)
         rule = replace(POSTS, when_late="primary")
-        both = type(members.clients[0])(servers.address("eu"), readPreference="secondary")
+        both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
         patches = MongoDbInstrumentor([rule], standalone=True).instrument()
         try:
             with members.paused(), use_session(new_request()):
@@ -392,8 +393,8 @@ class InstrumentationContract:
     @in_thread
     def test_a_read_stays_on_its_secondary_while_the_primary_is_silent(self, servers, members):
         rule = replace(POSTS, when_late="primary", on_timeout="proceed")
-        both = type(members.clients[0])(servers.address("eu"), readPreference="secondary")
-        pid = both.admin.command("serverStatus")["pid"]
+        both = type(members.clients[0])(servers.uri("eu"), readPreference="secondary")
+        pid = members.admins[0].admin.command("serverStatus")["pid"]
         patches, before = MongoDbInstrumentor([rule], standalone=True).instrument(), moved_reads()
         try:
             with members.paused(), use_session(new_request()):
@@ -574,7 +575,7 @@ class InstrumentationContract:
 
     @in_thread
     def test_a_refused_marker_is_written_later(self, members, client, rendezvous_server):
-        change = partial(members.primary.database.command, "collMod", MARKER_TABLE)
+        change = partial(members.admins[0].blog.command, "collMod", MARKER_TABLE)
         before = failed_markers().get("posts", 0)
         members.run(change(validator={"impossible": 1}))
         try:
@@ -608,7 +609,7 @@ class InstrumentationContract:
     @in_thread
     def test_a_fresh_read_gives_up_on_a_silent_primary(self, client, members, monkeypatch):
         monkeypatch.setattr(checkpoints, "ANSWER_S", 0.2)
-        pid = members.run(members.clients[0].admin.command("serverStatus"))["pid"]
+        pid = members.run(members.admins[0].admin.command("serverStatus"))["pid"]
         os.kill(pid, signal.SIGSTOP)
         try:
             with fresh(), pytest.raises(VisibilityUnknown, match="no checkpoint"):
@@ -668,7 +669,7 @@ class InstrumentationContract:
 
     @pytest.mark.parametrize("members", [AsyncMongoClient], indirect=True)
     async def test_monitors_find_the_markers(self, servers, members, client, rendezvous_server):
-        whole = MongoDbProbe([f"mongodb://{servers.address('eu')}/blog"])
+        whole = MongoDbProbe([f"mongodb://monitor:any@{servers.address('eu')}/blog"])
         assert not await whole.check()
         feed = whole.follow(whole.endpoints[0], "posts")
         await anext(feed)

@@ -59,7 +59,7 @@ class SqlProbeContract:
     """Returns the longest time in milliseconds that the server gives a query."""
 
     async def test_every_server_of_a_region_must_have_the_data(self, store: SqlStore) -> None:
-        probe = self.probe_of([store.url(region) for region in store.regions])
+        probe = self.probe_of([store.url(region, "monitor") for region in store.regions])
         store.link.cut()
         await store.write("k", b"data", "b1")
         assert not await find(probe, ["b1"])
@@ -68,7 +68,7 @@ class SqlProbeContract:
         await probe.close()
 
     async def test_a_primary_is_no_server_of_another_region(self, store: SqlStore) -> None:
-        primary, replica = (store.url(region) for region in store.regions)
+        primary, replica = (store.url(region, "monitor") for region in store.regions)
         for urls, is_expected, warnings in (
             ([primary], True, 0),
             ([primary], None, 1),
@@ -99,7 +99,7 @@ class SqlProbeContract:
     async def test_a_feed_reports_late_commits_and_survives_wrong_clocks(
         self, store: SqlStore
     ) -> None:
-        probe, server = self.probe_of([store.url("eu")]), store.connect("eu")
+        probe, server = self.probe_of([store.url("eu", "monitor")]), store.connect("eu")
 
         async def insert(branch_id: str, *, later_s: float) -> None:
             values = f"('{branch_id}', now() + INTERVAL '{later_s}' SECOND)"
@@ -134,7 +134,7 @@ class SqlProbeContract:
         primary, replica = (store.connect(region) for region in store.regions)
         await primary.run(f"INSERT INTO rendezvous_branches VALUES {old}")  # noqa: S608
         await store.write("k", b"data", "new")
-        probe = self.probe_of([store.url("eu")])
+        probe = self.probe_of([store.url("eu", "monitor")])
         listed = [marker async for batch in probe.list_markers() for marker in batch]
         await probe.close()
         assert len({marker.branch_id for marker in listed}) == len(listed) == 1_501
@@ -156,8 +156,8 @@ class SqlProbeContract:
         await replica.close()
 
     async def test_the_commands_create_and_clean_the_table(self, store: SqlStore) -> None:
-        async def run(command: str, region: str) -> tuple[int, str]:
-            line = f"monitor {command} --datastore {store.name} --endpoint {store.url(region)}"
+        async def run(command: str, url: str) -> tuple[int, str]:
+            line = f"monitor {command} --datastore {store.name} --endpoint {url}"
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 *("-m", "rendezvous_raft", *line.split(), "-o", "json"),
@@ -172,22 +172,23 @@ class SqlProbeContract:
         await server.run(self.create_unsafe_table)
         await server.run("DROP TABLE rendezvous_branches")
         for _ in range(2):
-            status, output = await run("schema --apply", primary)
+            status, output = await run("schema --apply", store.admin_url(primary))
             note, bracket, answer = output.partition("{")
             assert (status, json.loads(bracket + answer)) == (0, {"table": "rendezvous_branches"})
             assert "a part of their transaction: unsafe" in " ".join(note.split())
-        await server.run("DROP TABLE unsafe")
+        for statement in ("DROP TABLE unsafe", *store.grants):
+            await server.run(statement)
         await server.run("INSERT INTO rendezvous_branches VALUES ('old', '2020-01-01')")
-        status, output = await run("clean", primary)
+        status, output = await run("clean", store.url(primary, "writer"))
         assert (status, json.loads(output)) == (0, {"deleted": 1})
-        status, output = await run("clean", replica)
+        status, output = await run("clean", store.url(replica, "writer"))
         assert status == 1
         assert "nothing was changed" in output
         await server.close()
 
     async def test_markers_must_be_replicated_with_the_data(self, store: SqlStore) -> None:
         primary = store.connect("eu")
-        probe = self.probe_of([store.url("eu")], primary=True)
+        probe = self.probe_of([store.url("eu", "monitor")], primary=True)
         await primary.run(self.make_unsafe)
         for use in (probe.check(), create_marker_table(primary)):
             with pytest.raises(ProbeMisconfigured, match="run on the primary: ALTER TABLE"):
@@ -199,14 +200,14 @@ class SqlProbeContract:
 
     async def test_a_server_ends_slow_queries_itself(self, store: SqlStore) -> None:
         """T11: the client may be gone."""
-        server = type(store.connect("eu"))(store.url("eu"), timeout_s=1.5)
+        server = type(store.connect("eu"))(store.url("eu", "monitor"), timeout_s=1.5)
         ((limit_ms,),) = await server.run(self.show_limit)
         assert int(limit_ms) == 1_500
         await server.close()
 
     async def test_a_database_without_the_table_is_an_outage(self, store: SqlStore) -> None:
         empty = "template1" if "postgres" in store.name else "mysql"
-        probe = self.probe_of([store.url("eu").rpartition("/")[0] + "/" + empty])
+        probe = self.probe_of([store.admin_url("eu").rpartition("/")[0] + "/" + empty])
         with pytest.raises(ProbeError, match="rendezvous_branches"):
             await probe.check()
         assert (await probe.find_many([PendingBranch(BranchId("b1"))])).failed

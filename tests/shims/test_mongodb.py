@@ -20,8 +20,9 @@ from pymongo.monitoring import (
     CommandStartedEvent,
     CommandSucceededEvent,
 )
+from support.ordinary_stores import MongoDbStore
 
-from rendezvous_raft.lab.stores.mongodb import DATABASE, MongoDbStore
+from rendezvous_raft.lab.stores.mongodb import DATABASE
 from rendezvous_raft.monitor.ports import (
     FollowingProbe,
     ListingProbe,
@@ -157,7 +158,8 @@ async def test_a_shim_asks_the_primary_whatever_the_application_reads_from(
 ) -> None:
     """A secondary may lack the first attempt, and the second would be executed too."""
     client, finds = rendezvous_server.async_client("eu"), Finds()
-    uri = f"mongodb://{servers.link.address}/?replicaSet=rendezvous&readPreference=secondary"
+    uri = f"mongodb://app:any@{servers.link.address}/blog"
+    uri += "?replicaSet=rendezvous&readPreference=secondary"
     async with AsyncMongoClient[Any](uri, event_listeners=[finds]) as store, client.request():
         posts = AsyncMongoDbShim(client, store[DATABASE][servers.space], "posts", regions=["eu"])
         await posts.update({"_id": "shim 6"}, {"$inc": {"n": 1}}, branch_id="b6", upsert=True)
@@ -207,7 +209,7 @@ async def test_one_monitor_watches_all_collections_of_a_service(
 ) -> None:
     client = rendezvous_server.async_client("eu")
     other = collection.database["comments"]
-    uris = [servers.uri(region) for region in servers.regions]
+    uris = [servers.uri(region, "monitor") for region in servers.regions]
     others = [uri.replace(servers.space, "comments") for uri in uris]
     probe = MongoDbProbe([*uris, *others])
     assert len(probe.endpoints) == 2
@@ -243,8 +245,8 @@ async def test_the_program_of_the_guide_runs(
         "mongodb",
         rendezvous_server,
         service="posts",
-        endpoint=f"{address}/blog.posts",
-        replaced={"mongodb://10.0.1.20/?replicaSet=rs0": f"{address}/?directConnection=true"},
+        endpoint=f"{address.replace('//app:', '//monitor:')}/blog.posts",
+        replaced={"mongodb://10.0.1.20/?replicaSet=rs0": f"{address}/blog?directConnection=true"},
     )
     assert not printed
 

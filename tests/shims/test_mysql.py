@@ -15,24 +15,25 @@ from contract import FeedContract, MarkerContract, find, run_store, wait_until_f
 from instrumented_sql import InstrumentationContract, Post
 from original import LAYOUTS, close_as_original
 from sql_servers import SqlProbeContract, empty
-from sqlalchemy import Engine, bindparam, update
+from sqlalchemy import Engine, NullPool, bindparam, create_engine, text, update
 from sqlalchemy import insert as sqlalchemy_insert
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from support.oracle_mysql import OracleMysqlStore
+from support.ordinary_stores import MysqlStore, OracleMysqlStore
 from transactions import (
     Driver,
     TransactionContract,
     as_async,
     insert,
     markers,
+    run,
     sqlalchemy,
     sqlalchemy_async,
 )
 
 from rendezvous_raft import Client
-from rendezvous_raft.lab.stores.sql import MysqlStore, SqlStore
+from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.monitor.ports import ListingProbe, ProbeError
 from rendezvous_raft.monitor.probes.mysql import mysql_probe
 from rendezvous_raft.monitor.settings import MysqlProbeConfig
@@ -82,7 +83,7 @@ class TestProbe(SqlProbeContract):
 def address(url: str) -> dict[str, Any]:
     """Returns the arguments that both drivers take."""
     parts = urlsplit(url)
-    return {"host": parts.hostname, "port": parts.port, "user": "root", "database": parts.path[1:]}
+    return {"host": parts.hostname, "port": parts.port, "user": "app", "database": parts.path[1:]}
 
 
 @asynccontextmanager
@@ -132,6 +133,17 @@ class TestInstrumentation(InstrumentationContract):
         assert await store.read("eu", "p2") is not None
         assert await markers(store) == set(rendezvous_server.open_branches("posts", "us")) != set()
 
+    async def test_the_write_of_a_hidden_trigger_is_tracked(self, store, engine, rendezvous_server):
+        await run(store, "CREATE USER blind")
+        await run(store, "GRANT SELECT, INSERT, UPDATE, DELETE ON app.* TO blind")
+        await run(store, "CREATE TABLE drafts (id int)")
+        await run(store, f"CREATE TRIGGER publish AFTER INSERT ON drafts FOR EACH ROW {insert(1)}")
+        blind = create_engine(engine.url.set(username="blind"), poolclass=NullPool)
+        with rendezvous_server.client().request(), blind.begin() as connection:
+            connection.execute(text("INSERT INTO drafts VALUES (1)"))
+        assert await store.read("eu", "p1")
+        assert await markers(store) == set(rendezvous_server.open_branches("posts", "us")) != set()
+
 
 async def test_a_branch_stays_open_if_the_connection_is_lost_during_the_commit(
     store: SqlStore, rendezvous_server: TestServer, monkeypatch: pytest.MonkeyPatch
@@ -153,8 +165,10 @@ async def test_a_branch_stays_open_if_the_connection_is_lost_during_the_commit(
 
 
 async def test_a_missing_table_is_explained(store: SqlStore, rendezvous_server: TestServer) -> None:
+    await run(store, "CREATE DATABASE IF NOT EXISTS empty_one")
+    await run(store, "GRANT SELECT, INSERT, UPDATE, DELETE ON empty_one.* TO app")
     async with PYMYSQL.open(store.url("eu")) as connection:
-        connection.select_db("mysql")
+        connection.select_db("empty_one")
         with rendezvous_server.client("eu").request():
             with pytest.raises(pymysql.Error) as caught:
                 async with PYMYSQL.tagged(rendezvous_server, connection):
@@ -174,6 +188,7 @@ async def test_monitors_of_the_original_find_the_writes(
     await server.run(
         f"CREATE TABLE `{table}` (k varchar(10) PRIMARY KEY, {column} varchar(255) NOT NULL)"
     )
+    await server.run(f"GRANT SELECT ({column}) ON `{table}` TO monitor")
     await server.close()
     look_up = f"SELECT COUNT(*) FROM `{table}` WHERE {column} = %s"  # noqa: S608 - a constant
 
@@ -195,14 +210,14 @@ async def test_monitors_of_the_original_find_the_writes(
     branch_id = await close_as_original(layout, "orders", write, find_row)
     assert "the branch that wrote it last" in caplog.text
     for own in (layout, Layout.DEFAULT):
-        probe = mysql_probe([store.url("eu")], layout=own, compat_table=table)
+        probe = mysql_probe([store.url("eu", "monitor")], layout=own, compat_table=table)
         assert await find(probe, [branch_id]) == {branch_id}
         await probe.close()
 
 
 async def test_a_monitor_finds_the_rows_of_the_original_rendezvous(store: SqlStore) -> None:
     primary, replica = store.regions
-    place: Any = {"endpoints": (store.url(replica),), "layout": Layout.COMPAT_MAIN}
+    place: Any = {"endpoints": (store.url(replica, "monitor"),), "layout": Layout.COMPAT_MAIN}
     probe = MysqlProbeConfig(**place, table="blobs`100%").build()
     assert isinstance(probe, ListingProbe)
     writer = store.connect(primary)
@@ -210,6 +225,7 @@ async def test_a_monitor_finds_the_rows_of_the_original_rendezvous(store: SqlSto
         "CREATE TABLE `blobs``100%` (k varchar(10) PRIMARY KEY, b longblob,"
         " rv_bid varchar(255) NOT NULL, KEY (rv_bid))"
     )
+    await writer.run("GRANT SELECT (rv_bid) ON `blobs``100%` TO monitor")
     await store.write("created", b"", None)
     await store.wait_visible(replica, "created")
     store.link.cut()

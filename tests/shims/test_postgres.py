@@ -32,6 +32,7 @@ from sqlalchemy.orm import (
     scoped_session,
     sessionmaker,
 )
+from support.ordinary_stores import PostgresStore
 from transactions import (
     Driver,
     TransactionContract,
@@ -43,7 +44,7 @@ from transactions import (
     sqlalchemy_async,
 )
 
-from rendezvous_raft.lab.stores.sql import PostgresStore, SqlStore
+from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.monitor.probes.postgres import postgres_probe
 from rendezvous_raft.shims.sql import SqlShim
 from rendezvous_raft.testing import TestServer
@@ -110,7 +111,7 @@ async def open_django(url: str) -> AsyncGenerator[Any]:
         settings.configure(DATABASES=databases, LOGGING_CONFIG=None)
         django.setup()
     parts = urlsplit(url)
-    address = {"HOST": parts.hostname, "PORT": parts.port, "USER": "postgres", "NAME": "postgres"}
+    address = {"HOST": parts.hostname, "PORT": parts.port, "USER": "app", "NAME": "postgres"}
     django.db.connection.settings_dict.update(address)
     with patch.dict(os.environ, DJANGO_ALLOW_ASYNC_UNSAFE="1"):  # only the test is asynchronous
         try:
@@ -187,7 +188,7 @@ CREATE CONSTRAINT TRIGGER die AFTER INSERT ON fatal
 async def test_a_branch_stays_open_if_the_connection_is_lost_during_the_commit(
     driver: Driver, store: SqlStore, rendezvous_server: TestServer
 ) -> None:
-    with psycopg.connect(store.url("eu"), autocommit=True) as connection:
+    with psycopg.connect(store.admin_url("eu"), autocommit=True) as connection:
         connection.execute(END_AT_COMMIT)
     with rendezvous_server.client("eu").request(), pytest.raises(Exception) as caught:
         async with (

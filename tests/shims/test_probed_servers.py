@@ -16,11 +16,9 @@ import pytest
 import pytest_asyncio
 import trustme
 from contract import SERVICE, find, run_store, wait_until_found
+from support.ordinary_stores import MongoDbStore, MysqlStore, PostgresStore, RedisStore
 from support.waiting import until
 
-from rendezvous_raft.lab.stores.mongodb import MongoDbStore
-from rendezvous_raft.lab.stores.redis import RedisStore
-from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured
 from rendezvous_raft.monitor.probes.mysql import MysqlServer
 from rendezvous_raft.monitor.probes.postgres import PostgresServer
@@ -161,12 +159,13 @@ class TestPostgres(EndpointContract, TlsContract):
         await source.run("CREATE PUBLICATION p FOR TABLE rendezvous_branches")
         await source.run("SELECT 1 FROM pg_create_logical_replication_slot('s', 'pgoutput')")
         url = bench.url("eu").rpartition("/")[0] + "/copy"
-        copy = bench.closed_later(PostgresServer(url, timeout_s=60))
+        owner = bench.store.admin_url("eu")
+        copy = bench.closed_later(PostgresServer(owner.rpartition("/")[0] + "/copy", timeout_s=60))
         await create_marker_table(copy)
+        await copy.run("GRANT SELECT ON rendezvous_branches TO monitor")
         await copy.run("CREATE TABLE posts (id text PRIMARY KEY, body bytea CHECK (false))")
         await copy.run(
-            f"CREATE SUBSCRIPTION s CONNECTION '{bench.url('eu')}' PUBLICATION p"
-            " WITH (create_slot = false)"
+            f"CREATE SUBSCRIPTION s CONNECTION '{owner}' PUBLICATION p WITH (create_slot = false)"
         )
 
         copied = "SELECT FROM pg_subscription_rel HAVING every(srsubstate = 'r')"

@@ -102,7 +102,7 @@ async def test_an_asyncio_shim_reads_all_replies_and_raises_the_error_of_a_marke
 
 
 class Writers:
-    """Creates shims of one kind for a new service, each with a user of its own."""
+    """Creates shims of one kind for a new service. Each shim logs in as a new Redis user."""
 
     def __init__(self, stack, port, admin, node, is_async):
         self._stack, self._port, self._node, self._is_async = stack, port, node, is_async

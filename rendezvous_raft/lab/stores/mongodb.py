@@ -35,6 +35,8 @@ class MongoDbStore(ReusableStore):
     """Two mongod processes whose files are in `directory`."""
 
     name = "mongodb"
+    server_options: tuple[str, ...] = ()
+    """Further options of mongod."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
@@ -79,6 +81,7 @@ class MongoDbStore(ReusableStore):
                     *(find_program("mongod", "mongodb"), "--replSet", _SET, "--nounixsocket"),
                     *("--dbpath", str(directory), "--port", str(port), "--bind_ip", LOOPBACK),
                     *("--oplogSize", "64", "--wiredTigerCacheSizeGB", "0.25"),
+                    *self.server_options,
                 ],
                 directory,
             )

@@ -17,12 +17,13 @@ from urllib.parse import urlsplit
 
 import httpx
 import pytest
+from support.ordinary_stores import MysqlStore, PostgresStore
 from support.waiting import until_sync
 
 from rendezvous_raft import Client
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.lab.stores.geo import GeoStoreError
-from rendezvous_raft.lab.stores.sql import MysqlStore, PostgresStore, SqlStore
+from rendezvous_raft.lab.stores.sql import SqlStore
 from rendezvous_raft.monitor.settings import load_monitor_config
 from rendezvous_raft.propagation import context_headers
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
@@ -216,10 +217,13 @@ async def test_the_warehouse_finds_the_order(
 ) -> None:
     start, write = commands_of("postgres_orders.py")
     async with database(PostgresStore, directory) as store:
+        server = store.connect("eu")
+        await server.run("GRANT CREATE ON SCHEMA public TO app")  # the example creates its table
+        await server.close()
         for region in ("eu", "us"):
             monkeypatch.setenv(f"{region.upper()}_DATABASE", store.url(region))
         settings = (EXAMPLES / "postgres.toml").read_text(encoding="utf-8")
-        settings = settings.replace("postgresql://127.0.0.1/shop", store.url("us"))
+        settings = settings.replace("postgresql://127.0.0.1/shop", store.url("us", "monitor"))
         settings = settings.replace("127.0.0.1:7610", os.environ["US_NODE"])
         (directory / "monitor.toml").write_text(settings, encoding="utf-8")
         start = start.replace("examples/postgres.toml", "monitor.toml --http-address 127.0.0.1:0")
@@ -233,12 +237,12 @@ async def test_the_warehouse_finds_the_order(
 @pytest.mark.parametrize(
     ("kind", "guide", "address", "local"),
     [
-        (PostgresStore, "postgresql.md", "shop@10.0.1.20/shop", "postgres@127.0.0.1:{}/postgres"),
+        (PostgresStore, "postgresql.md", "shop@10.0.1.20/shop", "app@127.0.0.1:{}/postgres"),
         (
             MysqlStore,
             "mysql.md",
             'host="10.0.1.20", user="shop", database="shop"',
-            'port={}, user="root", database="app"',
+            'port={}, user="app", database="app"',
         ),
     ],
 )
@@ -264,9 +268,10 @@ async def test_the_programs_of_the_guides_for_databases_run(
         await server.close()
         with ExitStack() as monitors:
             for region in store.regions:
+                url = store.url(region, "monitor")
                 command = (
                     "rendezvous monitor run --service orders --http-address 127.0.0.1:0"
-                    f" --region {region} --datastore {store.name} --endpoint {store.url(region)}"
+                    f" --region {region} --datastore {store.name} --endpoint {url}"
                 )
                 lines = monitors.enter_context(running(command, directory))
                 await asyncio.to_thread(line_with, "monitor_synced", lines)
