@@ -18,7 +18,7 @@ from rendezvous_raft.devcluster.topology import free_ports
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
-INSTALLED = ROOT / "build" / "applications"
+INSTALLED = (ROOT / "build" / "applications").resolve()  # Worktrees may share it by a link.
 PATIENCE_S = 900
 PRIMARY, REPLICA = "eu", "us"
 
