@@ -13,6 +13,7 @@ from dataclasses import replace
 import httpx
 from installations import (
     PATIENCE_S,
+    PRIMARY,
     Installation,
     install_rendezvous,
     redis,
@@ -167,7 +168,9 @@ class Crowd:
             assert "Traceback" not in installation.output()
 
     async def _add_cluster(self, stack, installation, count):
-        url = installation.replica_url.replace("//app@", "//postgres@")
+        rights = "CREATE USER monitor; GRANT SELECT ON rendezvous_branches TO monitor"
+        await asyncio.to_thread(self._postgres.ask, PRIMARY, rights, installation.directory.name)
+        url = installation.replica_url.replace("//app@", "//monitor@")
         probe = {"kind": "postgres", "endpoints": [url]}
         settings = ClusterSettings(
             node_count=count,

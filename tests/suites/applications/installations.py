@@ -59,8 +59,10 @@ class Postgres:
         address = self.store.url(server).partition("@")[2].partition("/")[0]
         return f"postgresql://app@{address}/{database}"
 
-    def ask(self, server, statement):
-        with psycopg.connect(self.store.url(server), autocommit=True) as connection:
+    def ask(self, server, statement, database="postgres"):
+        with psycopg.connect(
+            self.store.url(server), dbname=database, autocommit=True
+        ) as connection:
             cursor = connection.execute(statement)
             return [row[0] for row in cursor] if cursor.description else []
 
