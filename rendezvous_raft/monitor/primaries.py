@@ -14,7 +14,7 @@ import re
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from importlib import import_module
 from pkgutil import resolve_name
@@ -326,6 +326,21 @@ class _Mysql(_Sql):
         )
 
 
+def redis_client(redis: Any, server: Server, timeout_s: float) -> Any:
+    """Returns a client that can also read a replica in cluster mode, as an application's must."""
+
+    def log_in(connection: Any) -> None:
+        connection.on_connect()
+        with suppress(redis.ResponseError):  # The command that needs the right will report it.
+            connection.send_command("INFO", "cluster")
+            if "cluster_enabled:1" in str(connection.read_response()):
+                connection.send_command("READONLY")
+                connection.read_response()
+
+    timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), timeout_s)
+    return redis.Redis.from_url(server.url, redis_connect_func=log_in, **timeouts)
+
+
 class _Redis(Database):
     drivers: ClassVar = {"redis": "redis"}
     _KEYS = f"on the keys of markers, by default ~{markers.MARKER_PREFIX}*"
@@ -334,8 +349,7 @@ class _Redis(Database):
     reader_rights = f"+mget +info {_KEYS}; for a monitor, also +xread"
 
     def _connect(self, driver: Any, stack: ExitStack) -> None:
-        timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), self._timeout_s)
-        self._client = stack.enter_context(driver.Redis.from_url(self._server.url, **timeouts))
+        self._client = stack.enter_context(redis_client(driver, self._server, self._timeout_s))
 
     def accepts_writes(self) -> bool:
         return bool(self._client.info("replication")["role"] == "master")

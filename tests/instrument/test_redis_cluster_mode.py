@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import redis
+from support.command_line import invoke
 from support.generated_rules import Costs, generated
 from support.redis_users import APPLICATION
 from support.waiting import until
@@ -131,6 +132,18 @@ async def test_the_only_shard_is_protected(shard, monkeypatch, caplog):
     with request_with(fresh=True, timeout=60):
         assert await asyncio.to_thread(replica.get, "post") == b"from another process"
     assert (costs.counted, costs.warnings) == ({}, [])
+
+
+async def test_doctor_tries_the_replica_of_the_only_shard(shard, tmp_path, monkeypatch):
+    await shard.add_replica()
+    monkeypatch.chdir(tmp_path)
+    urls = [f"redis://app:any@{HOST}:{port}/0" for port in shard.ports]
+    assert (await asyncio.to_thread(invoke, "init --standalone", *urls)).exit_code == 0
+    result = await asyncio.to_thread(invoke, "doctor", *urls)
+    assert result.exit_code == 0, result.output
+    assert "protected only with a single shard" in result.output
+    assert "reads there wait for a missing one" in result.output
+    assert "gets its checkpoint" in result.output
 
 
 def test_the_only_shard_loses_its_old_counters(shard):

@@ -16,7 +16,7 @@ from rendezvous_raft.instrument.ordered import checkpoint
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.dialects import MYSQL, POSTGRES
 from rendezvous_raft.monitor.driver_options import connect_arguments
-from rendezvous_raft.monitor.primaries import TIMEOUT_S, is_replica_set, marker_table
+from rendezvous_raft.monitor.primaries import TIMEOUT_S, is_replica_set, marker_table, redis_client
 from rendezvous_raft.protocol.markers import DOCTOR_PREFIX, MARKER_PREFIX, MARKER_TABLE
 from rendezvous_raft.settings.datastores import Server
 
@@ -97,8 +97,7 @@ class SqlClient:
 
 class _Redis:
     def __init__(self, redis: Any, server: Server, rule: Rule, stack: ExitStack) -> None:
-        timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), TIMEOUT_S)
-        self._client = stack.enter_context(redis.Redis.from_url(server.url, **timeouts))
+        self._client = stack.enter_context(redis_client(redis, server, TIMEOUT_S))
         self._key = getattr(rule, "prefix", MARKER_PREFIX) + _OWN_ID
 
     def write(self) -> None:
