@@ -329,7 +329,10 @@ def verdict(copy: Copy, mutant: Mutant, suites: Sequence[Suite], limit_s: float)
     if not file.exists():
         began_s = time.monotonic()
         tests = {name: s for suite in suites for name, s in suite.tests_of(mutant).items()}
-        _store(file, [*judge(copy, mutant, _within(limit_s, tests)), time.monotonic() - began_s])
+        outcome, detail = judge(copy, mutant, chosen := _within(limit_s, tests))
+        if outcome == "survived" and len(chosen) < len(tests):
+            detail += f"; {len(tests) - len(chosen)} more did not fit into --seconds"
+        _store(file, [outcome, detail, time.monotonic() - began_s])
     return list(json.loads(file.read_text()))
 
 

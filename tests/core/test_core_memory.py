@@ -68,3 +68,11 @@ def test_answers_leave_oldest_first_and_give_their_memory_back() -> None:
         answers.forget(3, 1)
         assert before - answers.size_bytes == size
     assert (answers.size_bytes, answers.get(b"same"), answers.has_from(9)) == (0, None, False)
+
+
+def test_a_recent_answer_does_not_keep_the_older_ones():
+    answers = memory.Answers()
+    for time_ms in (1, 2, 3):
+        answers.add(memory.Answer(time_ms, bytes([time_ms]), results.Nothing()))
+    answers.forget(2, 10)
+    assert [answer.time_ms for answer in answers.entries] == [3]
