@@ -253,9 +253,12 @@ def test_reads_of_a_promoted_replica_are_counted_while_its_primary_takes_writes(
 
 
 @using(["postgresql+psycopg"])
-def test_a_logical_subscriber_is_a_replica_whose_reads_never_move(rig, subscriber, costs):
-    pair = [rig.servers.pair[0], address_of(subscriber.url)]
-    rig.instrument(standalone=True, is_in_driver=True, when_late="primary", pairs=[pair])
+@pytest.mark.parametrize("is_paired", [False, True])
+def test_a_logical_subscriber_is_a_replica_whose_reads_never_move(
+    rig, subscriber, costs, is_paired
+):
+    pairs = [[rig.servers.pair[0], address_of(subscriber.url)]] * is_paired
+    rig.instrument(standalone=True, is_in_driver=True, when_late="primary", pairs=pairs)
     reader, writer = rig.connect(url=subscriber.url), rig.connect()
     rig.servers.unseen(INSERT)
     with fresh():
