@@ -15,6 +15,8 @@ import math
 import os
 from collections.abc import Hashable
 from concurrent.futures import Future
+from contextlib import suppress as ignore
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 from rendezvous_raft.system import clock
@@ -22,7 +24,7 @@ from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sources import NoCheckpoint, Rule, Upstream
 
 ANSWER_S = 1.0
-"""How long a primary may take for one step of a checkpoint, if the read can proceed without it."""
+"""How long a primary may be silent during a checkpoint, if the read can proceed without it."""
 GRACE_S = 0.025
 """A new checkpoint is always a little late. For this time, a read neither moves nor gives up."""
 USABLE_S = 60.0
@@ -36,7 +38,19 @@ SKIP_S_MAX = 0.5
 LINES_MAX = 1_000
 """Servers whose checkpoints a process remembers."""
 _STEPS_MAX = 3
-"""How many slow steps of another read's checkpoint a read waits for."""
+"""How many unanswered steps of another read's checkpoint a read waits for."""
+
+_committing: ContextVar[Line | None] = ContextVar("rendezvous_checkpoint", default=None)
+
+
+def note_answer() -> None:
+    """Notes that a server has answered the checkpoint that this context has begun, if any.
+
+    Reads that wait for that checkpoint keep waiting. If the checkpoint has already failed, as with
+    a login that ends late, the next read tries again without a back-off.
+    """
+    if (line := _committing.get()) is not None:
+        line.answered_s = clock.monotonic()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +81,8 @@ class Line:
     _overdue: tuple[str, float] = ("", 0.0)
     _late_since_s: float = math.inf
     _late_until_s: float = -math.inf
+    answered_s: float = -math.inf
+    """See `note_answer`."""
 
     async def take(
         self, upstream: Upstream, rule: Rule, since_s: float, *, proceeds: bool, is_async: bool
@@ -90,6 +106,7 @@ class Line:
                 return Checkpoint(now_s, now_s, failure=latest.failure)
             own: list[Future[None]] = []
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
+                token = _committing.set(self)
                 try:
                     self._latest = latest = await _commit(upstream, rule, timeout_s)
                     return latest
@@ -97,6 +114,8 @@ class Line:
                     del self._in_flight[is_async]
                     for one in own:
                         one.set_result(None)
+                    with ignore(ValueError):  # The garbage collector ends an abandoned task.
+                        _committing.reset(token)
             other: Future[None] = Future()
             other.set_running_or_notify_cancel()  # so that its task cannot cancel it
             waiting.append(other)
@@ -108,6 +127,8 @@ class Line:
                 else:
                     other.result(_STEPS_MAX * timeout_s)
             except TimeoutError:
+                if self.answered_s > now_s:
+                    continue
                 failure = NoCheckpoint("the primary has not answered in time", is_silent=True)
                 return Checkpoint(now_s, clock.monotonic(), failure=failure)
 
@@ -137,6 +158,8 @@ class Line:
 
     def _backs_off(self, failed: Checkpoint, now_s: float) -> bool:
         """Returns False for the one read that tries a silent primary again."""
+        if self.answered_s > failed.ended_s:
+            return False
         if self._in_flight and failed.failure and failed.failure.is_silent:
             return True
         return now_s < failed.ended_s + BACK_OFF * (failed.ended_s - failed.began_s)

@@ -458,6 +458,8 @@ class _Read:
                 checkpoint = self._memory.checkpoints[line] = await line.take(
                     upstream, rule, demand.since_s, proceeds=proceeds, is_async=self._is_async
                 )
+                if checkpoint.failure is None:  # A distant primary leaves the replica its time.
+                    self._began_s = max(self._began_s, checkpoint.ended_s - FREE_S)
         if checkpoint.failure is None:
             looks.checkpoints.append(checkpoint.branch_id)
             for needs in self._repairs:

@@ -96,7 +96,7 @@ class Upstream(Protocol):
     async def commit(self, rule: Any, timeout_s: float, /) -> str:
         """Returns a committed marker that follows all earlier commits, or raises `NoCheckpoint`.
 
-        It joins no transaction of the application. The time limit is for each of its steps.
+        It joins no transaction of the application. The time limit is for each silence of a server.
         """
 
 

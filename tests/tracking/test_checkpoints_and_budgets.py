@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import copy_context
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -217,3 +218,37 @@ def test_a_connection_keeps_only_a_few_sure_markers_for_the_next_request(found, 
     assert not any(witness.is_settled(one, "shop") for one in (request(), first.fresh_from_now()))
     witness.serve(request())
     assert (len(witness.found), witness.foreign) == (kept, set())
+
+
+def test_a_login_that_ends_late_ends_the_back_off(server, world):
+    async def commit(*_):
+        logins.append(copy_context())
+        world.sleep(2)
+        raise NoCheckpoint("slow", is_silent=True)
+
+    line, logins = Line(), []
+    take(line, SimpleNamespace(commit=commit), 0)
+    world.sleep(1)
+    checkpoints.note_answer()  # This context has no checkpoint.
+    assert take(line, server, 1, proceeds=True).failure
+    logins[0].run(checkpoints.note_answer)
+    assert take(line, server, 1, proceeds=True).failure is None
+
+
+async def test_a_read_waits_for_the_checkpoint_of_another_while_the_primary_answers(
+    world, monkeypatch
+):
+    async def commit(*_):
+        await line.take(None, STRICT, 0, proceeds=False, is_async=True)
+
+    async def time_out(future, timeout_s):
+        world.sleep(timeout_s)
+        if answers.pop(0):
+            checkpoints.note_answer()
+        future.cancel()
+        raise TimeoutError
+
+    monkeypatch.setattr(asyncio, "wait_for", time_out)
+    line, answers = Line(), [True, True, False, True]
+    await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
+    assert answers == [True]

@@ -1,0 +1,106 @@
+"""Tells a distant primary from a dead one, so that one time limit suits every distance.
+
+A login with TLS and a password takes about seven round trips, which is two seconds between
+continents. But a distant server answers after each round trip, and a dead server never does. So our
+limits apply to the server's silence, and not to the duration of a login or a step.
+
+Drivers report no progress during a login, so this module asks Linux when the process last received
+data from the server. It sends nothing: MySQL blocks a host that opens connections without logging
+in. On other systems, a limit applies to the whole login.
+"""
+
+from __future__ import annotations
+
+import _socket
+import asyncio
+import math
+import os
+import socket
+import struct
+import sys
+import threading
+from collections.abc import Collection
+from concurrent import futures
+from contextlib import suppress as ignore
+from typing import Any
+
+from rendezvous_raft.system import clock
+
+EXTENSION_S_MAX = 5.0
+"""How far answers can extend a limit. It allows for 16 more round trips of 300 ms."""
+_TCP_INFO = struct.Struct("52xI72xQ")
+"""The fields `tcpi_last_data_recv`, in milliseconds, and `tcpi_bytes_received`."""
+
+
+async def wait_for_login(
+    login: futures.Future[Any] | asyncio.Future[Any], host: str, port: int, timeout_s: float
+) -> bool:
+    """Returns whether a login has ended before its server was silent for `timeout_s`.
+
+    It never cancels the login, so the caller can keep a late connection for the next request. For
+    the future of a thread, the coroutine blocks and never suspends.
+    """
+    began_s = clock.monotonic()
+    if await _ends_within(login, timeout_s / 2):
+        return True
+    peers, deadline_s = _resolve_in_background(host, port), began_s + timeout_s
+    while not await _ends_within(login, deadline_s - clock.monotonic()):
+        deadline_s = timeout_s + min(_last_answer_of(peers), began_s + EXTENSION_S_MAX)
+        if clock.monotonic() >= deadline_s:
+            return login.done()
+    return True
+
+
+def last_answer_s(connection: _socket.socket) -> float:
+    """Returns when a TCP socket last received data, by the monotonic clock, or minus infinity."""
+    if sys.platform == "linux":
+        with ignore(OSError, struct.error):
+            fields = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            silent_ms, byte_count = _TCP_INFO.unpack(fields)
+            # The kernel of a frozen server still accepts connections, and its SYN counts as a byte.
+            if byte_count > 1:
+                return clock.monotonic() - int(silent_ms) / 1_000
+    return -math.inf
+
+
+async def _ends_within(login: futures.Future[Any] | asyncio.Future[Any], seconds: float) -> bool:
+    if isinstance(login, futures.Future):
+        futures.wait([login], max(seconds, 0.0))
+    else:
+        await asyncio.wait([login], timeout=max(seconds, 0.0))
+    return login.done()
+
+
+def _resolve_in_background(host: str, port: int) -> Collection[object]:
+    """Returns a set that will get the addresses of a server. DNS may be what delays the login."""
+    peers: set[object] = set()
+
+    def resolve() -> None:
+        with ignore(OSError, ValueError):
+            peers.update(one[4] for one in socket.getaddrinfo(host, port))
+
+    with ignore(RuntimeError):  # The process is exiting, or has too many threads.
+        threading.Thread(target=resolve, name="rendezvous-resolve", daemon=True).start()
+    return peers
+
+
+def _last_answer_of(peers: Collection[object]) -> float:
+    """Returns the latest `last_answer_s` of this process's connections to these addresses."""
+    latest_s = -math.inf
+    if sys.platform == "linux":
+        # With this flag, Python leaves the blocking mode of the descriptor as it is.
+        kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+        with ignore(OSError):
+            for name in os.listdir("/proc/self/fd"):  # noqa: PTH208 - only the numbers matter
+                with ignore(OSError):  # It is closed, or is no connected socket.
+                    borrowed = _Borrowed(socket.AF_UNIX, kind, 0, int(name))  # fits any address
+                    if borrowed.getpeername() in peers:
+                        latest_s = max(latest_s, last_answer_s(borrowed))
+    return latest_s
+
+
+class _Borrowed(_socket.socket):
+    """A socket whose descriptor belongs to a driver or to the application."""
+
+    def __del__(self) -> None:
+        """Leaves the descriptor open."""
