@@ -10,6 +10,7 @@ import pytest
 from rendezvous_raft.replication.raft import state_checks
 from rendezvous_raft.replication.raft.log.files import DiskFull
 from rendezvous_raft.replication.raft.log.payloads import Check, Verdict, encode_note, note_in
+from rendezvous_raft.replication.raft.rules.raft import Raft
 
 OWN, INTERVAL_S = 7, 10
 
@@ -21,6 +22,8 @@ class Member:
     successor, term, quorum, peers, voters = None, 3, 2, "bcd", "bc"
     now_s = check_index = state_checks = closed = 0
     check_version = 1
+
+    propose_note, report_state = Raft.propose_note, Raft.report_state
 
     def __init__(self):
         self.log = self.host = self.kind = self.machine = self

@@ -204,14 +204,14 @@ class PreferredLeader:
             reason = "has not applied the log yet"
         elif 1 + sum(map(raft.is_reachable, raft.voters)) < raft.quorum:
             reason = "cannot reach a majority of the voters"
-        raft.candidacy = {"preference": self._checksum, "can_lead": reason is None}
+        raft.report_candidacy(preference=self._checksum, can_lead=reason is None)
         return [f"{raft.name} {reason}"] if is_next and reason else []
 
     # The leader
 
     def _lead(self, raft: Raft, transfer: Transfer) -> list[str]:
         """Hands over to a better voter whose delay has passed. Returns why it does not."""
-        raft.candidacy = {"preference": self._checksum, "can_lead": False}
+        raft.report_candidacy(preference=self._checksum, can_lead=False)
         own_rank, now_s = self._rank(raft, raft.name), raft.clock()
         better = {v: self._why_not(raft, v) for v in raft.voters if self._rank(raft, v) < own_rank}
         if better and raft.chosen_term == raft.term:

@@ -22,7 +22,7 @@ import msgpack
 from rendezvous_raft.protocol.consensus import REST_S
 from rendezvous_raft.replication.machines import Capture
 from rendezvous_raft.replication.raft.log.files import DiskFull
-from rendezvous_raft.replication.raft.log.payloads import Check, Verdict, encode_note, note_in
+from rendezvous_raft.replication.raft.log.payloads import Check, Verdict, note_in
 from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.replication.raft.status import Condition
 from rendezvous_raft.replication.raft.turns import halt_on_error
@@ -81,7 +81,7 @@ class StateChecks:
                 if is_current and version == kind.check_version and part < parts:
                     self.stop()
                     capture = kind.capture_part(self._replica.machine, part, parts)
-                    raft.state_report = {"checked": index, "digest": 0}
+                    raft.report_state({"checked": index, "digest": 0})
                     self._task = asyncio.get_running_loop().create_task(self._report(capture))
                     self._task.add_done_callback(lambda _task: capture.close())
             case Verdict(checked, digest, has_majority):
@@ -100,9 +100,10 @@ class StateChecks:
             try:
                 digest = await self._digest_of(capture)
             except OSError:  # a machine may keep bytes in a file; the next check tries again
-                raft.state_report, self._asked = {}, None
+                raft.report_state({})
+                self._asked = None
             else:
-                raft.state_report = {**raft.state_report, "digest": digest}
+                raft.report_state({**raft.state_report, "digest": digest})
             self._due_s = raft.clock() + self._interval_s
 
     async def _digest_of(self, capture: Capture) -> int:
@@ -167,7 +168,7 @@ class StateChecks:
     def _append(self, note: Check | Verdict) -> bool:
         raft = self._raft
         with suppress(DiskFull):
-            raft.log.append(encode_note(note), raft.log.last_index() + 1, raft.term)
+            raft.propose_note(note)
             raft.host.wake()
             return True
         return False

@@ -10,7 +10,6 @@ from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.links.port import Links
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.preferred_leader import PreferredLeader
-from rendezvous_raft.replication.raft.rules.progress import Delay
 from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.types import Revision, Role
 
@@ -169,19 +168,6 @@ def why_behind(raft: Raft, lag_max: int) -> str | None:
     if entries > lag_max:
         return "further behind than ready_lag_max"
     return "applying a backlog" if entries and lag.applying.is_late else None
-
-
-def measure_delays(raft: Raft) -> None:
-    """Times the state of this member, and the logs of its followers. Call it in every turn."""
-    lag, now_s, timeout_s = raft.lag, raft.clock(), raft.timers.election_max_s
-    if lag.catching_up and _follows(raft):
-        lag.applying = Delay(is_late=True)  # it must also apply what it has missed
-    known = max(raft.commit_index, lag.leader_commit_index)
-    lag.applying.measure(reached=raft.last_applied, target=known, now_s=now_s, timeout_s=timeout_s)
-    for one in raft.progress.values() if raft.is_leader else ():
-        one.delay.measure(
-            reached=one.match_index, target=raft.commit_index, now_s=now_s, timeout_s=timeout_s
-        )
 
 
 def _follows(raft: Raft) -> bool:

@@ -20,7 +20,7 @@ from rendezvous_raft.replication.machines import CodecError
 from rendezvous_raft.replication.observer import EngineObserver
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.payloads import COMMANDS
-from rendezvous_raft.replication.raft.member_changes import make_due_change
+from rendezvous_raft.replication.raft.rules.due_changes import make_due_change
 from rendezvous_raft.replication.raft.rules.raft import Raft
 
 COMMIT_DELAY_S = 0.002
@@ -160,7 +160,7 @@ class Turns:
             self._send_commit_index_soon()
         if has_committed and raft.announced_index and self._slow_disk_timer is None:
             self._help_slow_disks(0)
-        raft.log.store_commit_index(raft.commit_index)
+        raft.store_commit_index()
         if self._apply_slice():
             self.wake()
         if raft.is_leader:
@@ -239,7 +239,7 @@ class Turns:
                 self._apply_other(raft.last_applied + 1, payload)
                 if self._stopped:
                     return False
-            raft.last_applied += 1
+            raft.entry_applied()
         self._observer.applied(commands, self._clock.monotonic_s() - started_s)
         self._applied()
         return raft.last_applied < raft.commit_index

@@ -13,6 +13,7 @@ import pytest
 from contract_cluster import CLOCK
 from replicator_contract import branch
 
+from chaos.benches.raft_bench import BenchDisk, BenchMember, BenchStore, RaftBench
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.node.ports import ROWS_AT_ONCE
@@ -21,10 +22,9 @@ from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft import snapshot_transfer
 from rendezvous_raft.replication.raft.log.durable_log import DiskFull, DurableLog
+from rendezvous_raft.replication.raft.log.metadata import Birth
 from rendezvous_raft.replication.raft.log.payloads import encode_membership
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotDamaged
-from rendezvous_raft.replication.raft.rules.journal import Journal
-from rendezvous_raft.replication.raft.rules.raft import Raft
 from rendezvous_raft.replication.raft.snapshot_transfer import DEFAULT_POLICY, Snapshots
 from rendezvous_raft.replication.raft.status import Condition
 from rendezvous_raft.replication.replica import Replica
@@ -64,43 +64,30 @@ class Install:
 
 
 class Bench:
-    """`Snapshots` between a store, a log and rules that only remember what they are told."""
+    """`Snapshots` between the rules of a follower and a store that has no disk."""
 
-    def __init__(self) -> None:
+    def __init__(self, last_index: int = 3) -> None:
         self.answers: list[tuple[int, int]] = []
         self.installs: list[Install] = []
-        self.restarted: list[tuple[int, int, Membership]] = []
         self.halted: list[str] = []
         self.refused: list[str] = []
-        self.terms: dict[int, int] = {}
-        """Of the entries in the log."""
         self.told: list[str] = []
         self.here: Any = None
         """A snapshot that was received, and behind which no log could be begun."""
         self.full = False
-        self.raft = SimpleNamespace(
-            commit_index=3,
-            last_applied=3,
-            installing=False,
-            host=SimpleNamespace(halt=self.halted.append, wake=lambda: self.told.append("wake")),
-            adopt_membership=lambda: None,
-            reply_snapshot=lambda _leader, *, offset=0, installed=0: self.answers.append(
-                (offset, installed)
-            ),
-        )
+        entries = [(b"", index, 2) for index in range(2, last_index + 1)]
+        disk = BenchDisk(Birth(1), term=5, entries=entries, is_member=True, commit_index=3)
+        member = BenchMember(RaftBench(), "n1", BenchStore(disk))
+        member.turn()
+        member.halt, member.wake = self.halted.append, lambda: self.told.append("wake")
+        member.links.send = lambda _, sent: self.answers.append((sent["offset"], sent["installed"]))
+        self.raft = member.raft
         store = SimpleNamespace(
             begin_install=self._begin,
             load_in_chunks=_in_chunks,
             lineage_of=lambda _file: (),
             received_snapshot=lambda _index: self.here,
             resume_install=self._resume,
-        )
-        log = SimpleNamespace(
-            restart_at=lambda index, term, membership, _lineage: self.restarted.append(
-                (index, term, membership)
-            ),
-            term_at=self.terms.get,
-            bytes_added=0,
         )
         self.replica = Replica(machine=STORE, origin=b"o", clock=CLOCK)
         self.snapshots = Snapshots(
@@ -112,11 +99,18 @@ class Bench:
             Condition(),
         )
         self.snapshots.attach(
-            cast("Journal", log),
-            cast("Raft", self.raft),
+            member.log,
+            self.raft,
             lambda: self.told.append(f"installed at {self.raft.last_applied}"),
             lambda leader, reason: self.refused.append(f"{leader}: {reason}"),
         )
+        member.snapshot_received = self.snapshots.receive
+
+    @property
+    def restarted(self) -> list[tuple[int, int, Membership]]:
+        """The snapshot after which the log begins, if there is one."""
+        log = self.raft.log
+        return [(log.base_index, log.last_term(), log.membership)] if log.base_index > 1 else []
 
     def _begin(self, index: int, term: int) -> Install:
         self.installs.append(Install(index, term))
@@ -131,7 +125,7 @@ class Bench:
         self, offset: int, piece: bytes, *, index: int = 9, size: int = 6, term: int = 5
     ) -> None:
         chunk = {"index": index, "snapshot_term": 2, "offset": offset, "size": size}
-        self.snapshots.receive(LEADER, {**chunk, "term": term, "data": piece})
+        self.raft.receive(LEADER, {"type": "snapshot", **chunk, "term": term, "data": piece})
 
 
 async def test_chunks_are_taken_in_order_and_then_put_in_force() -> None:
@@ -152,7 +146,7 @@ async def test_chunks_are_taken_in_order_and_then_put_in_force() -> None:
     assert bench.answers == [(3, 0), (0, 9)]
     assert bench.replica.machine.revision == 1
     # Readers whose index is in the snapshot would else wait for an entry behind it.
-    assert bench.told == ["installed at 9", "wake"]
+    assert bench.told[-2:] == ["installed at 9", "wake"]
 
 
 def _in_chunks(file: Any) -> Iterator[list[list[object]]]:
@@ -194,8 +188,8 @@ async def test_the_middle_of_another_snapshot_starts_it_anew() -> None:
     bench.receive(3, b"x", index=10)
     bench.receive(3, b"x", term=6)
     assert bench.answers == [(0, 0), (3, 0), (0, 0), (0, 0)]
-    bench.receive(0, b"abc", index=10)
     bench.receive(0, b"abc", index=10, term=6)
+    bench.receive(0, b"abc", index=10, term=7)
     assert [(install.index, install.aborted) for install in bench.installs] == [
         (9, True),
         (10, True),
@@ -218,8 +212,7 @@ async def test_a_chunk_that_comes_again_undoes_nothing() -> None:
 
 async def test_a_snapshot_whose_last_entry_is_in_the_log_replaces_nothing() -> None:
     """Figure 13, rule 6: what follows it in the log may be committed too."""
-    bench = Bench()
-    bench.terms[9] = 2
+    bench = Bench(last_index=10)
     bench.receive(0, b"abc")
     assert bench.answers == [(0, 9)]
     assert (bench.raft.commit_index, bench.raft.last_applied) == (9, 3)
@@ -336,9 +329,8 @@ async def test_a_snapshot_that_was_received_waits_only_for_room_for_a_log() -> N
 
 
 async def test_a_log_that_came_to_a_received_snapshot_is_not_voided_by_it() -> None:
-    bench = Bench()
+    bench = Bench(last_index=10)
     bench.here = SimpleNamespace(index=9, term=2, rows=_rows(), path=PATH)
-    bench.terms[9] = 2
     bench.receive(0, b"abc", index=7)
     await bench.snapshots.close()
     assert bench.answers == [(0, 9)]

@@ -38,7 +38,7 @@ from rendezvous_raft.replication.raft.rules import raft
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.progress import Progress
 from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy, Snapshots
+from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.replication.replica import Replica
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -239,22 +239,7 @@ def truncation_is_not_logged(patch: pytest.MonkeyPatch) -> None:
 
 def snapshot_voids_what_the_log_holds(patch: pytest.MonkeyPatch) -> None:
     """A snapshot replaces a log that already contains it, and committed entries after it."""
-    original = Snapshots.receive
-
-    def receive(self: Any, node: Any, message: dict[str, Any]) -> None:
-        journal = self._journal
-        self._journal = _Blind()
-        try:
-            original(self, node, message)
-        finally:
-            self._journal = journal
-
-    patch.setattr(Snapshots, "receive", receive)
-
-
-class _Blind:
-    def term_at(self, index: int) -> None:
-        return None
+    patch.setattr(Raft, "commit_if_in_log", lambda *_, **__: False)
 
 
 def snapshot_drops_the_log_too_early(patch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,7 @@
 """Prepares a damaged data directory so that its node can rejoin the cluster (F11).
 
 The new directory does not know the votes of the old one, so the node must not vote at first. It
-asks the cluster to let it in, receives the log, and then votes again (`member_changes.py`).
+asks the cluster to let it in, receives the log, and then votes again (`rules/due_changes.py`).
 """
 
 from __future__ import annotations
