@@ -86,20 +86,36 @@ func readPost(ctx context.Context, us pb.MetadataServiceClient, notification str
 	wait.Scope.Region = "us"
 
 	wait.LookOnce = true
-	result, err := us.WaitRequest(ctx, wait)
+	visible, err := isVisible(ctx, us, wait)
 	if err != nil {
 		return err
 	}
-	fmt.Println("without waiting: visible =", !result.TimedOut)
+	fmt.Println("without waiting: visible =", visible)
 
 	wait.LookOnce = false
 	wait.Timeout = durationpb.New(10 * time.Second)
-	result, err = us.WaitRequest(ctx, wait)
+	visible, err = isVisible(ctx, us, wait)
 	if err != nil {
 		return err
 	}
-	fmt.Println("after the wait:  visible =", !result.TimedOut) // a timeout is no error
+	fmt.Println("after the wait:  visible =", visible)
 	return nil
+}
+
+// isVisible runs a wait, and returns whether it is safe to read. A timeout is not an error.
+func isVisible(ctx context.Context, node pb.MetadataServiceClient,
+	wait *pb.WaitRequestRequest) (bool, error) {
+	result, err := node.WaitRequest(ctx, wait)
+	if err != nil {
+		return false, err
+	}
+	// A mistyped name matches no write, so the wait succeeds without protecting the read.
+	if len(result.Unannounced) > 0 {
+		name := result.Unannounced[0]
+		return false, fmt.Errorf("unknown name %q; the nearest known name is %q",
+			cmp.Or(name.Region, name.Service), name.Nearest)
+	}
+	return !result.TimedOut, nil
 }
 
 // parseContext returns the wait for a service that a context asks for. Every field except the zone

@@ -87,10 +87,20 @@ async function readPost(us, notification) {
   wait.scope = { services: ["post-storage"], region: "us" };
 
   let result = await us.call("waitRequest", { ...wait, lookOnce: true });
-  console.log("without waiting: visible =", !result.timedOut);
+  console.log("without waiting: visible =", isVisible(result));
 
   result = await us.call("waitRequest", { ...wait, timeout: { seconds: 10 } });
-  console.log("after the wait:  visible =", !result.timedOut); // a timeout is no error
+  console.log("after the wait:  visible =", isVisible(result));
+}
+
+/** Returns whether it is safe to read after a wait. A timeout is not an error. */
+function isVisible(result) {
+  // A mistyped name matches no write, so the wait succeeds without protecting the read.
+  if (result.unannounced.length > 0) {
+    const { service, region, nearest } = result.unannounced[0];
+    throw new Error(`unknown name "${region || service}"; the nearest known name is "${nearest}"`);
+  }
+  return !result.timedOut;
 }
 
 /**

@@ -19,7 +19,10 @@ import grpc
 import pytest
 
 from rendezvous_raft import RendezvousContext
-from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import RegisterBranchRequest
+from rendezvous_raft._proto.rendezvous.v1.metadata_service_pb2 import (
+    RegisterBranchRequest,
+    WaitRequestRequest,
+)
 
 pytestmark = [
     pytest.mark.slow,
@@ -46,11 +49,16 @@ class LossyNode(grpc.GenericRpcHandler):
     def __init__(self, address: str) -> None:
         self.channel = grpc.insecure_channel(address)
         self.registrations: list[bytes] = []
+        self.mistypes_region = False
 
     def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
         """Returns what serves a call. Requests and answers stay bytes."""
 
         def forward(request: bytes, context: grpc.ServicerContext) -> bytes:
+            if self.mistypes_region and call.method.endswith("/WaitRequest"):
+                wait = WaitRequestRequest.FromString(request)
+                wait.scope.region = wait.scope.region.upper()
+                request = wait.SerializeToString()
             answer = self.channel.unary_unary(call.method)(request, timeout=60)
             if call.method.endswith("/RegisterBranch"):
                 self.registrations.append(request)
@@ -156,9 +164,12 @@ def run_node(directory: Path) -> str:
     return output_of(program, "node", "main.js")
 
 
-@pytest.mark.parametrize(
+each_language = pytest.mark.parametrize(
     "run", [run_node, *(pytest.param(one, marks=pytest.mark.long) for one in (run_go, run_java))]
 )
+
+
+@each_language
 def test_a_client_waits_and_repeats_lost_calls_with_the_same_ids(
     run: Callable[[Path], str], lossy_node: LossyNode, tmp_path: Path
 ) -> None:
@@ -172,3 +183,18 @@ def test_a_client_waits_and_repeats_lost_calls_with_the_same_ids(
     assert context.request_id == RegisterBranchRequest.FromString(first).request_id
     assert context.min_revision > 0
     assert context.cluster_identity
+
+
+@each_language
+def test_a_client_fails_if_its_wait_names_an_unknown_region(
+    run: Callable[[Path], str],
+    lossy_node: LossyNode,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lossy_node.mistypes_region = True
+    monkeypatch.setenv("US_NODE", os.environ["EU_NODE"])  # waits pass through `lossy_node` too
+    message = 'unknown name "US"; the nearest known name is "us"'
+    with pytest.raises(AssertionError, match=message) as failed_run:
+        run(tmp_path)
+    assert "visible = true" not in str(failed_run.value)

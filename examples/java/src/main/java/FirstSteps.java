@@ -21,6 +21,7 @@ import rendezvous.v1.MetadataServiceGrpc;
 import rendezvous.v1.MetadataServiceGrpc.MetadataServiceBlockingStub;
 import rendezvous.v1.RegisterBranchRequest;
 import rendezvous.v1.WaitRequestRequest;
+import rendezvous.v1.WaitRequestResponse;
 
 /**
  * Registers a write in Europe, and waits in the US until the data has arrived there.
@@ -81,12 +82,24 @@ public final class FirstSteps {
 
     var look = wait.clone().setLookOnce(true).build();
     var result = retry(() -> node.waitRequest(look));
-    System.out.println("without waiting: visible = " + !result.getTimedOut());
+    System.out.println("without waiting: visible = " + isVisible(result));
 
     var tenSeconds = wait.setTimeout(Duration.newBuilder().setSeconds(10)).build();
     result = retry(() -> node.waitRequest(tenSeconds));
-    // A timeout is no error.
-    System.out.println("after the wait:  visible = " + !result.getTimedOut());
+    System.out.println("after the wait:  visible = " + isVisible(result));
+  }
+
+  /** Returns whether it is safe to read after a wait. A timeout is not an error. */
+  private static boolean isVisible(WaitRequestResponse result) {
+    // A mistyped name matches no write, so the wait succeeds without protecting the read.
+    if (result.getUnannouncedCount() > 0) {
+      var name = result.getUnannounced(0);
+      String unknown = name.getRegion().isEmpty() ? name.getService() : name.getRegion();
+      throw new IllegalStateException(
+          String.format(
+              "unknown name \"%s\"; the nearest known name is \"%s\"", unknown, name.getNearest()));
+    }
+    return !result.getTimedOut();
   }
 
   private static void closeBranch(ManagedChannel eu, String branchId) {
