@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from rendezvous_raft.__main__ import main
-from rendezvous_raft.replication.raft.links.connections import Message, Outbound
-from rendezvous_raft.replication.raft.links.messages import split_address
+from rendezvous_raft.replication.raft.links import wire
+from rendezvous_raft.replication.raft.links.connections import Outbound
+from rendezvous_raft.replication.raft.links.messages import Frame, split_address
 from rendezvous_raft.replication.raft.log.files import RealFile
 from rendezvous_raft.system import syncing
 
@@ -118,8 +119,14 @@ def _hook_dialling(config_path: Path) -> None:
     dial = Outbound.dial
 
     async def through_proxy(
-        self: Outbound, _host: str, _port: int, tls: Any, greeting: Message, *, silence_s: float
-    ) -> Message:
+        self: Outbound,
+        _host: str,
+        _port: int,
+        tls: Any,
+        greeting: wire.Handshake,
+        *,
+        silence_s: float,
+    ) -> Frame:
         return await dial(self, *proxies[greeting["to"]], tls, greeting, silence_s=silence_s)
 
     setattr(Outbound, "dial", through_proxy)  # noqa: B010 (type checkers refuse an assignment)

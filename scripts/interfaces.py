@@ -249,9 +249,8 @@ def messages() -> Items:
     has_links = (Path(_module("replication.raft").__path__[0]) / "links").is_dir()
     tables = vars(_module(f"replication.raft.{'links.' * has_links}messages"))
     for kind, fields in tables["_FIELDS"].items():
-        yield _message(
-            kind, required=fields, optional=tables.get("_NEWER_FIELDS", {}).get(kind, {})
-        )
+        own = {name: one for name, one in fields.items() if name != "term"}  # all have a term
+        yield _message(kind, required=own, optional=tables.get("_NEWER_FIELDS", {}).get(kind, {}))
     if has_links:
         # A greeting with an identity must have all the newer fields.
         tables = vars(_module("replication.raft.links.greetings"))

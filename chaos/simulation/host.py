@@ -36,6 +36,7 @@ from rendezvous_raft.protocol.membership import MemberConfig
 from rendezvous_raft.replication.group_commit import GroupCommit
 from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
+from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.connections import Inbound
 from rendezvous_raft.replication.raft.links.greetings import Greeting
 from rendezvous_raft.replication.raft.links.port import Greeter, Links
@@ -171,9 +172,10 @@ class _Links(TcpLinks):
             greeter.greet = lambda *to: _as_old(greet(*to), version)  # type: ignore[method-assign]
         super().greet_with(greeter)
 
-    def _deliver(self, node: NodeName, message: dict[str, Any]) -> None:
-        self.on_send(node, message)
-        super()._deliver(node, self._as_known(message))
+    def _deliver(self, node: NodeName, message: wire.Message) -> None:
+        fields = cast("dict[str, Any]", message)
+        self.on_send(node, fields)
+        super()._deliver(node, cast("wire.Message", self._as_known(fields)))
 
     def _as_known(self, message: dict[str, Any]) -> dict[str, Any]:
         """Returns a message without the fields that an old member neither sends nor reads."""

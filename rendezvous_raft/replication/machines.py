@@ -14,7 +14,7 @@ from __future__ import annotations
 import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Generic, NotRequired, Protocol, TypeAlias, TypedDict, TypeVar
 
 from rendezvous_raft.types import Revision
 
@@ -170,7 +170,14 @@ class MachineKind(ABC, Generic[MachineT, CommandT, ResultT]):
 AnyKind: TypeAlias = MachineKind[Any, Any, Any]
 
 
-def cluster_fields(cluster_id: str, machine: str) -> dict[str, object]:
+class ClusterFields(TypedDict):
+    """The cluster of a file or handshake, and its kind of machine unless that is the default."""
+
+    cluster: str
+    machine: NotRequired[str]
+
+
+def cluster_fields(cluster_id: str, machine: str) -> ClusterFields:
     """Returns the fields with which a file or greeting names its cluster and kind of machine.
 
     Releases that know only the metadata store ignore `machine`. The prefix makes them refuse too.

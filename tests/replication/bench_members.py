@@ -5,7 +5,7 @@ from __future__ import annotations
 from chaos.benches.raft_bench import RaftBench
 from rendezvous_raft.protocol.limits import RaftTimers
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication.raft.rules.raft import Message
+from rendezvous_raft.replication.raft.links.wire import Message
 from rendezvous_raft.types import NodeName, Region, Standing
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.messages import (
     ENTRY_BYTES_MAX,
     NUMBER_MAX,
@@ -15,7 +16,6 @@ from rendezvous_raft.replication.raft.links.messages import (
     check_message,
 )
 from rendezvous_raft.replication.raft.log.payloads import MEMBERSHIP
-from rendezvous_raft.replication.raft.rules.raft import Raft
 
 ASK: dict[str, Any] = {"last_index": 7, "last_term": 1, "transfer": False, "incarnation": 0}
 VALID: dict[str, dict[str, Any]] = {
@@ -57,8 +57,8 @@ def message(kind: str, **changed: object) -> dict[str, Any]:
     return {"type": kind, "term": 3, **VALID[kind], **changed}
 
 
-def test_every_handler_has_a_message_and_a_gate() -> None:
-    assert {name[4:] for name in vars(Raft) if name.startswith("_on_")} == set(VALID)
+def test_every_type_of_message_has_an_example() -> None:
+    assert set(get_args(wire.Kind)) == set(VALID)
 
 
 @pytest.mark.parametrize("kind", VALID)

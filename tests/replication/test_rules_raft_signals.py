@@ -46,9 +46,10 @@ def heartbeat(bench):
     [("round", 1), ("match", 2), ("installed", 2), ("hint", 3), ("term", 1 + 2**30)],
 )
 def test_a_reply_to_what_was_never_sent_is_refused(bench, field, highest):
+    reply = REPLY | {"type": "snapshot_reply", "offset": 0} if field == "installed" else REPLY
     with pytest.raises(FrameError, match=field):
-        bench["a"].raft.receive("b", REPLY | {field: highest + 1})
-    bench["a"].raft.receive("b", REPLY | {field: highest})
+        bench["a"].raft.receive("b", reply | {field: highest + 1})
+    bench["a"].raft.receive("b", reply | {field: highest})
 
 
 def test_the_leader_keeps_only_what_the_last_reply_says(bench):

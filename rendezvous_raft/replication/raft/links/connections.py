@@ -12,11 +12,13 @@ import asyncio
 import contextlib
 import os
 import socket
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
+from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.messages import (
     FRAME_BYTES_MAX,
     GREETING_BYTES_MAX,
+    Frame,
     FrameError,
     FrameReader,
     encode_frame,
@@ -35,8 +37,6 @@ KEEPALIVE_S = 1
 """Idle time before the first TCP keep-alive probe, and between probes; TCP allows no less. A
 connection in use notices a silent peer earlier (`configure_tcp`)."""
 
-Message = dict[str, Any]
-
 
 class Outbound(asyncio.Protocol):
     """A connection to a peer. `dial` opens it."""
@@ -48,14 +48,20 @@ class Outbound(asyncio.Protocol):
         """The TLS layer above `_tcp`, or `_tcp` itself."""
         self.reached = False
         """Whether TCP connected to the address, whoever listens there."""
-        self.answer: asyncio.Future[Message] = loop.create_future()
+        self.answer: asyncio.Future[Frame] = loop.create_future()
         self._reader = FrameReader(ANSWER_BYTES_MAX)
         self.closed: asyncio.Future[None] = loop.create_future()
         """Done when the connection has closed."""
 
     async def dial(
-        self, host: str, port: int, tls: LinkTls | None, greeting: Message, *, silence_s: float
-    ) -> Message:
+        self,
+        host: str,
+        port: int,
+        tls: LinkTls | None,
+        greeting: wire.Handshake,
+        *,
+        silence_s: float,
+    ) -> Frame:
         """Connects, checks who answers, sends the greeting, and returns the answer.
 
         Raises:
@@ -142,7 +148,7 @@ class Outbound(asyncio.Protocol):
             waiting += self._transport.get_write_buffer_size()
         return waiting
 
-    def write(self, message: Message) -> None:
+    def write(self, message: wire.Message | wire.Invitation) -> None:
         """Sends a message, or drops it if the connection has closed."""
         if self._transport is not None:
             self._transport.write(encode_frame(message))
@@ -158,7 +164,7 @@ class Listener(Protocol):
         """Notes a new connection. Its caller is a stranger until it is admitted."""
         ...
 
-    def greeted(self, inbound: Inbound, greeting: Message, certified: str | None) -> None:
+    def greeted(self, inbound: Inbound, greeting: Frame, certified: str | None) -> None:
         """Answers a greeting with `welcome`, `note` or `refuse` of the connection, now or later.
 
         Args:
@@ -171,11 +177,11 @@ class Listener(Protocol):
         """
         ...
 
-    def invited(self, message: Message) -> None:
+    def invited(self, message: Frame) -> None:
         """Handles what follows a greeting that was noted. Raises `FrameError` if it is invalid."""
         ...
 
-    def received(self, sender: str, message: Message) -> None:
+    def received(self, sender: str, message: Frame) -> None:
         """Handles a message of an admitted caller. Raises `FrameError` if it is invalid."""
         ...
 
@@ -311,21 +317,21 @@ class Inbound(asyncio.Protocol):
             self._timer.cancel()
         self._listener.inbound_closed(self)
 
-    def welcome(self, sender: str, answer: Message) -> None:
+    def welcome(self, sender: str, answer: wire.Handshake) -> None:
         """Answers the greeting, and accepts messages from now on."""
         if self._transport is not None:
             self.sender = sender
             self._reader.frame_bytes_max = FRAME_BYTES_MAX
             self._transport.write(encode_frame(answer))
 
-    def note(self, answer: Message) -> None:
+    def note(self, answer: wire.Handshake) -> None:
         """Answers the greeting, and accepts only an invitation. The caller closes."""
         if self._transport is not None:
             self._is_noted = True
             self._reader.frame_bytes_max = INVITATION_BYTES_MAX
             self._transport.write(encode_frame(answer))
 
-    def refuse(self, reason: str, answer: Message | None = None) -> None:
+    def refuse(self, reason: str, answer: wire.Handshake | wire.WrongMachine | None = None) -> None:
         """Closes the connection, after the answer if there is one."""
         transport, self._transport = self._transport, None
         if transport is None:

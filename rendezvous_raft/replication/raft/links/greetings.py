@@ -15,11 +15,14 @@ contains besides their own fields.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
-from typing import Any
+from typing import cast
 
 from rendezvous_raft.replication.machines import METADATA_STORE, cluster_fields, other_machine
+from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.messages import (
+    Frame,
     FrameError,
     is_node_name,
     split_address,
@@ -30,20 +33,11 @@ from rendezvous_raft.tls.protection import Protection
 GREETING_VERSION = 1
 NOT_LISTED = -1
 """The value of `Greeting.seat` if the receiver is no member."""
-_FIELDS = {"from": str, "address": str, "incarnation": int, "founding": bool, "answering": bool}
-_NEWER_FIELDS = {
-    "identity": int,
-    "is_member": bool,
-    "leader_term": int,
-    "epoch": list,
-    "seat": int,
-    "heard": list,
-    "listed": int,
-    "absent": int,
-    "proposal": int,
-    "state_bytes_max": int,
-}
+_FIELDS = wire.fields_of(wire.Introduction, required=True)
+_NEWER_FIELDS = wire.fields_of(wire.IdentityFields, required=True)
 """Fields that versions before the cluster identity do not know."""
+_OPTIONAL_FIELDS = wire.fields_of(wire.Handshake, required=False)
+_INVITATION_FIELDS = wire.fields_of(wire.Invitation, required=True)
 _NUMBER_MAX = 2**64 - 1
 
 
@@ -102,14 +96,15 @@ def encode_greeting(
     *,
     cluster_id: str,
     receiver: str,
-    kind: str = "hello",
+    kind: wire.HandshakeKind = "hello",
     machine: str = METADATA_STORE,
-) -> dict[str, Any]:
-    """Returns a greeting as a message. `kind` is `hello`, `welcome`, `noted` or `refused`."""
-    return {
+) -> wire.Handshake:
+    """Returns a greeting as a message."""
+    cluster = cluster_fields(cluster_id, machine)
+    message: wire.Handshake = {
         "type": kind,
         "version": GREETING_VERSION,
-        **cluster_fields(cluster_id, machine),
+        "cluster": cluster["cluster"],
         "to": receiver,
         "from": greeting.name,
         "address": greeting.address,
@@ -127,18 +122,28 @@ def encode_greeting(
         "listed": greeting.listed,
         "absent": greeting.absent,
         "proposal": greeting.proposal,
-        **({"expiry": greeting.expiry} if greeting.expiry else {}),
-        # Without names and `cluster_id`, because a greeting must fit into a kilobyte.
-        **({"protection": astuple(greeting.protection)[1:]} if greeting.protection else {}),
     }
+    if other := cluster.get("machine"):
+        message["machine"] = other
+    if greeting.expiry:
+        message["expiry"] = greeting.expiry
+    if greeting.protection:
+        # Without names and `cluster_id`, because a greeting must fit into a kilobyte.
+        message["protection"] = astuple(greeting.protection)[1:]
+    return message
+
+
+def knows_identities(frame: Frame) -> bool:
+    """Returns whether a handshake comes from a version that knows cluster identities."""
+    return "identity" in frame
 
 
 def decode_greeting(
-    message: dict[str, Any],
+    frame: Frame,
     *,
     cluster_id: str,
     receiver: str,
-    kind: str = "hello",
+    kind: wire.HandshakeKind = "hello",
     machine: str = METADATA_STORE,
 ) -> Greeting:
     """Reads a greeting.
@@ -147,21 +152,13 @@ def decode_greeting(
         FrameError: the message is not such a greeting, or is for another cluster or member.
         OtherMachine: it is from another kind of state machine.
     """
-    if (other := message.get("machine", METADATA_STORE)) != machine:
+    if (other := frame.get("machine", METADATA_STORE)) != machine:
         raise OtherMachine(f"the peer {other_machine(other, machine)}")
     expected = (kind, GREETING_VERSION, cluster_fields(cluster_id, machine)["cluster"], receiver)
-    found = tuple(message.get(key) for key in ("type", "version", "cluster", "to"))
+    found = tuple(frame.get(key) for key in ("type", "version", "cluster", "to"))
     if found != expected:
         raise FrameError(f"the greeting contains {found!r}, expected {expected!r}")
-    # The first versions of this software did not send the field.
-    message = {"commands": 1, **message}
-    knows_identities = "identity" in message
-    for key, kind_of_value in {
-        **_FIELDS,
-        "commands": int,
-        **(_NEWER_FIELDS if knows_identities else {}),
-    }.items():
-        _check_field(key, message.get(key), kind_of_value)
+    message = check_handshake(frame)
     name, address = message["from"], message["address"]
     if not is_node_name(name):
         raise FrameError(f"the greeting contains {name!r:.100} for 'from'")
@@ -176,15 +173,29 @@ def decode_greeting(
         address,
         Birth(message["incarnation"], founding=message["founding"]),
         answering=message["answering"],
-        command_version=message["commands"],
+        command_version=message.get("commands", 1),
         knows_identities=False,
     )
-    if not knows_identities:
+    if not knows_identities(frame):
         return old
     greeting = _with_newer_fields(old, message)
-    if "protection" not in message:
+    protection: Sequence[object] | None = message.get("protection")
+    if protection is None:
         return greeting
-    return replace(greeting, protection=_read_protection(cluster_id, message["protection"]))
+    return replace(greeting, protection=_read_protection(cluster_id, protection))
+
+
+def check_handshake(frame: Frame) -> wire.Handshake:
+    """Returns a frame as a handshake. It has the `IdentityFields` only if it `knows_identities`.
+
+    Raises:
+        FrameError: a field is missing, or has another type.
+    """
+    required = _FIELDS | _NEWER_FIELDS if knows_identities(frame) else _FIELDS
+    for key, kind in (required | _OPTIONAL_FIELDS).items():
+        if key in required or key in frame:
+            _check_field(key, frame.get(key), kind)
+    return cast("wire.Handshake", frame)
 
 
 def _read_protection(cluster_id: str, fields: object) -> Protection:
@@ -207,14 +218,13 @@ def _read_protection(cluster_id: str, fields: object) -> Protection:
     raise FrameError(f"the greeting contains {fields!r:.100} for 'protection'")
 
 
-def _with_newer_fields(greeting: Greeting, message: dict[str, Any]) -> Greeting:
+def _with_newer_fields(greeting: Greeting, message: wire.IdentityFields) -> Greeting:
     epoch, heard = message["epoch"], message["heard"]
     if len(epoch) != 2 or len(heard) != 3:
         raise FrameError(f"the greeting contains the epochs {epoch!r} and {heard!r}")
     for number in (*epoch, *heard):
         _check_field("epoch", number, int)
     expiry = message.get("expiry", [])
-    _check_field("expiry", expiry, list)
     for number in expiry:
         _check_field("expiry", number, int)
     return Greeting(
@@ -246,7 +256,7 @@ def _check_field(key: str, value: object, kind: type) -> None:
         raise FrameError(f"the greeting contains {value!r} for {key!r}")
 
 
-def encode_invitation(membership: bytes) -> dict[str, Any]:
+def encode_invitation(membership: bytes) -> wire.Invitation:
     """Returns the invitation of a new directory as a message.
 
     Args:
@@ -255,9 +265,9 @@ def encode_invitation(membership: bytes) -> dict[str, Any]:
     return {"type": "invitation", "membership": membership}
 
 
-def decode_invitation(message: dict[str, Any]) -> bytes:
+def decode_invitation(frame: Frame) -> bytes:
     """Returns the membership in an invitation. Raises `FrameError` for any other message."""
-    membership = message.get("membership")
-    if message["type"] != "invitation" or type(membership) is not bytes:
+    fits = all(type(frame.get(key)) is kind for key, kind in _INVITATION_FIELDS.items())
+    if frame["type"] != "invitation" or not fits:
         raise FrameError("only an invitation can follow a greeting that was noted")
-    return membership
+    return cast("wire.Invitation", frame)["membership"]

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
 
+from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.types import NodeName
 
 MESSAGES_HELD_MAX = 10_000
 """How many messages can wait for the disk. The outbox drops any more, as a network may do."""
 
-_STATES_ONLY_A_TERM = (
+_STATES_ONLY_A_TERM: tuple[wire.Kind, ...] = (
     "append",
     "commit",
     "snapshot",
@@ -31,7 +32,7 @@ _STATES_ONLY_A_TERM = (
 wait for the whole log, so a type that is missing here by mistake leaves too late, never too early.
 """
 
-_Held: TypeAlias = tuple[int, NodeName, dict[str, Any]]
+_Held: TypeAlias = tuple[int, NodeName, wire.Message]
 """The position that a message waits for, its receiver, and the message."""
 
 
@@ -68,7 +69,7 @@ class Outbox:
     """
 
     def __init__(
-        self, positions: Positions, deliver: Callable[[NodeName, dict[str, Any]], None]
+        self, positions: Positions, deliver: Callable[[NodeName, wire.Message], None]
     ) -> None:
         self._positions = positions
         self._deliver = deliver
@@ -76,7 +77,7 @@ class Outbox:
         self._for_log: deque[_Held] = deque()
         self.dropped = 0
 
-    def send(self, peer: NodeName, message: dict[str, Any]) -> None:
+    def send(self, peer: NodeName, message: wire.Message) -> None:
         """Sends a message now, or when the disk has what it states."""
         positions = self._positions
         if message["type"] in _STATES_ONLY_A_TERM:
