@@ -18,7 +18,7 @@ import asyncio
 import functools
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar, cast
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -40,6 +40,7 @@ class _JumpingSelector(selectors.SelectSelector):
         super().__init__()
         self.now_s = BEGIN_S
         self.turns = 0
+        self.cpu_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.turns += 1
@@ -64,6 +65,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """Returns the virtual time in seconds."""
         return self._jumping.now_s
+
+    def thread_time(self) -> float:
+        """Returns the virtual CPU time in seconds. Only `compute` adds to it."""
+        return self._jumping.cpu_s
+
+    def compute(self, seconds: float) -> None:
+        """Moves both clocks forward."""
+        self._jumping.now_s += seconds
+        self._jumping.cpu_s += seconds
 
     @property
     def turns(self) -> int:
@@ -99,6 +109,11 @@ async def advance(seconds: float) -> None:
     reached: asyncio.Future[None] = loop.create_future()
     loop.call_later(seconds, reached.set_result, None)
     await reached
+
+
+def compute(seconds: float) -> None:
+    """Blocks the running `VirtualLoop` for some virtual time, as a computation would."""
+    cast("VirtualLoop", asyncio.get_running_loop()).compute(seconds)
 
 
 async def take_turns(count: int) -> None:

@@ -93,6 +93,10 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         """Returns the monotonic clock of this process, in seconds."""
         return self._clock_begin_s + (self._scheduler.now_s - self._began_s) * self._rate
 
+    def thread_time(self) -> float:
+        """Returns the CPU time that paces maintenance. A simulated callback takes none."""
+        return 0.0
+
     def call_soon(  # type: ignore[override]
         self,
         callback: Callable[..., object],

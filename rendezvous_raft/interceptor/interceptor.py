@@ -22,7 +22,7 @@ from rendezvous_raft.interceptor.relay import Relay
 from rendezvous_raft.interceptor.settings import MIB, ReplicaConfig
 from rendezvous_raft.node.member import ClusterMember
 from rendezvous_raft.observability.metrics import ReplicaMetrics
-from rendezvous_raft.protocol.consensus import ROWS_AT_ONCE, rest
+from rendezvous_raft.protocol.maintenance import Pacer
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.server.build import MemberParts, build_member
 from rendezvous_raft.server.main import run_node
@@ -161,10 +161,11 @@ class Interceptor(ClusterMember[History, Command, Result]):
         await self.replicator.wait_applied(min_revision, deadline_s=min(deadline_s, limit_s))
         revision, digest = self._log.history.revision, hashlib.sha256()
         with closing(KIND.capture(self._log.history)) as capture:
-            for count, row in enumerate(capture.rows(), 1):
+            pacer = Pacer()
+            for row in capture.rows():
                 digest.update(packed(row))
-                if count % ROWS_AT_ONCE == 0:
-                    await rest()
+                if pacer.step():
+                    await pacer.pause()
         return revision, digest.hexdigest()
 
     def _applied(self, results: Sequence[Result]) -> None:

@@ -8,7 +8,8 @@ from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.node.admission import refuse_other_cluster
 from rendezvous_raft.node.calls import Freshness
-from rendezvous_raft.node.ports import ROWS_AT_ONCE, Clock, Replicator, rest
+from rendezvous_raft.node.ports import ROWS_AT_ONCE, Clock, Replicator
+from rendezvous_raft.protocol.maintenance import Pacer
 from rendezvous_raft.types import Revision
 
 
@@ -65,11 +66,11 @@ class Digests:
                 self._captured.pop(call).close()
 
     async def _digest_of(self, capture: snapshot.Capture, deadline_s: float) -> str:
-        made = snapshot.Digest()
-        for count, row in enumerate(capture.content(), start=1):
+        made, pacer = snapshot.Digest(), Pacer(ROWS_AT_ONCE)
+        for row in capture.content():
             made.add(row)
-            if not count % ROWS_AT_ONCE:
-                await rest()
+            if pacer.step():
+                await pacer.pause()
                 self._check_time(deadline_s)
         return made.in_hexadecimal()
 

@@ -3,6 +3,9 @@
 Requests expire after a time without activity. Those with an open monitored branch stay for days,
 because their data may still arrive. They must never keep new requests out, so the leader evicts the
 oldest of them when the state fills up. It uses the limits on which the voters agree, not its own.
+
+Every member applies a command without a pause, so the leader expires requests in small commands,
+and yields to its callers between them. The commands grow when small ones cannot keep up.
 """
 
 from __future__ import annotations
@@ -14,10 +17,18 @@ from rendezvous_raft.core.commands import Command, EvictRequests, ExpireRequests
 from rendezvous_raft.core.model import BRANCH_BYTES, REQUEST_BYTES, State
 from rendezvous_raft.core.results import RequestsExpired
 from rendezvous_raft.node.parked_waits import ParkedWaits
-from rendezvous_raft.node.ports import PARKED_REPORTED_MAX, IdSource, Replicator
+from rendezvous_raft.node.ports import PARKED_REPORTED_MAX, Clock, IdSource, Replicator
 from rendezvous_raft.protocol.limits import NodeLimits
+from rendezvous_raft.protocol.maintenance import Pacer
 from rendezvous_raft.types import RequestId
 
+STEP_REQUESTS = 100
+"""Requests in a small command. Applying it takes about 2 ms."""
+SMALL_STEPS_S = 0.3
+REQUESTS_PER_S = 10_000
+"""After `SMALL_STEPS_S` of a run, commands grow to reach this rate despite slow commits."""
+URGENT = 0.6
+"""The share of the state's limits above which expiry uses full commands and does not yield."""
 CROWDED = 0.75
 """The share of the state's limits above which overdue requests are evicted."""
 NEARLY_FULL = 0.9
@@ -31,23 +42,52 @@ class Expiry:
     """Proposes the commands that drop requests, and only if they have something to do."""
 
     def __init__(
-        self, replicator: Replicator, limits: NodeLimits, ids: IdSource, waits: ParkedWaits
+        self,
+        replicator: Replicator,
+        limits: NodeLimits,
+        clock: Clock,
+        ids: IdSource,
+        waits: ParkedWaits,
     ) -> None:
         self._replicator = replicator
         self._own_limits = self._limits = limits
+        self._clock = clock
         self._ids = ids
         self._waits = waits
 
     async def run_once(self, deadline_s: float) -> None:
-        """Drops everything that is due. Raises the errors of `Replicator.propose`."""
+        """Drops what is due. Raises the errors of `Replicator.propose`."""
         self._limits = self._replicator.status().limits_in_force(self._own_limits)
-        for next_command in (self._expiry, self._eviction):
-            while command := next_command(self._replicator.state.state):
-                applied = await self._replicator.propose(command, deadline_s=deadline_s)
-                if not (isinstance(applied.result, RequestsExpired) and applied.result.more):
-                    break
+        await self._expire(deadline_s)
+        while command := self._eviction(self._replicator.state.state):
+            if not await self._leaves_more(command, deadline_s):
+                break
 
-    def _expiry(self, state: State) -> Command | None:
+    async def _expire(self, deadline_s: float) -> None:
+        now_s, pacer, count = self._clock.monotonic_s, Pacer(), STEP_REQUESTS
+        small_until_s = now_s() + SMALL_STEPS_S
+        while command := self._expiry(self._replicator.state.state, count):
+            proposed_s = now_s()
+            if not await self._leaves_more(command, deadline_s):
+                return
+            if self._is_urgent(self._replicator.state.state):
+                continue
+            commit_s = now_s() - proposed_s
+            await pacer.pause()
+            if now_s() >= small_until_s:
+                if now_s() + commit_s + SMALL_STEPS_S >= deadline_s:
+                    return  # another command might time out, so the next run continues
+                count = max(STEP_REQUESTS, round(commit_s * REQUESTS_PER_S))
+
+    async def _leaves_more(self, command: Command, deadline_s: float) -> bool:
+        """Commits a command, and returns whether it has left work for another one."""
+        applied = await self._replicator.propose(command, deadline_s=deadline_s)
+        return isinstance(applied.result, RequestsExpired) and applied.result.more
+
+    def _is_urgent(self, state: State) -> bool:
+        return self._excess(state, URGENT) > 0
+
+    def _expiry(self, state: State, count: int) -> Command | None:
         limits, keep = self._limits, self._waited_for(state)
         if not (
             _has_idle(state, state.settled_order, limits.settled_ttl_ms, keep)
@@ -55,13 +95,16 @@ class Expiry:
             or queries.remembers_from(state, state.time_ms - limits.tombstone_ttl_ms)
         ):
             return None
+        if self._is_urgent(state):
+            count = limits.expire_requests_max
         return ExpireRequests(
             command_id=self._ids.command_id(),
             settled_ttl_ms=limits.settled_ttl_ms,
             open_ttl_ms=limits.open_ttl_ms,
             tombstone_ttl_ms=limits.tombstone_ttl_ms,
             keep=tuple(keep),
-            requests_max=limits.expire_requests_max,
+            # Every command repeats `keep`, so a long list is worth a larger step.
+            requests_max=min(max(count, len(keep)), limits.expire_requests_max),
         )
 
     def _eviction(self, state: State) -> Command | None:

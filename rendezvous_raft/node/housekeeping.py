@@ -76,7 +76,7 @@ class Housekeeping:
         self._names = names
         self._subscriptions = subscriptions
         self._request_streams = request_streams
-        self._expiry = Expiry(replicator, limits, ids, waits)
+        self._expiry = Expiry(replicator, limits, clock, ids, waits)
         self._started_ms = clock.wall_ms() - 1
         self._set_stalled = set_stalled
         self._last_pulse_s: float | None = None

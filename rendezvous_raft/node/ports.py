@@ -22,7 +22,6 @@ from rendezvous_raft.protocol.consensus import (
     MemberStatus,
     SnapshotInfo,
     SnapshotPart,
-    rest,
 )
 from rendezvous_raft.types import (
     BranchId,
@@ -47,7 +46,6 @@ __all__ = [
     "SilentObserver",
     "SnapshotInfo",
     "SnapshotPart",
-    "rest",
 ]
 
 Replicator: TypeAlias = consensus.Replicator[StateMachine, Command, Applied]

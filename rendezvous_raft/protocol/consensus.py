@@ -16,8 +16,7 @@ from rendezvous_raft.protocol.membership import MembershipChange
 from rendezvous_raft.types import NodeName, Region, RequestId, Revision, Role, Standing
 
 ROWS_AT_ONCE = 250
-"""The node and the engine share one event loop. Long work on a state calls `rest` after this many
-snapshot rows, which take a few milliseconds."""
+"""The most rows in one chunk of a snapshot. Reading them takes a few milliseconds."""
 REST_S = 0.001
 """How long `rest` pauses. An event loop that never sleeps starves the other threads. The thread
 that syncs the log would then get so little time that a write took half a second."""
@@ -399,5 +398,9 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
 
 
 async def rest() -> None:
-    """Pauses, so that other tasks on the event loop and other threads can run."""
+    """Pauses briefly, so that other tasks on the event loop and other threads can run.
+
+    Use it for work that callers wait for, such as installing a snapshot. All other long work
+    yields to callers through `maintenance.Pacer`.
+    """
     await asyncio.sleep(REST_S)

@@ -1,4 +1,6 @@
-"""Defines every limit of the system, with its unit and the reason for its size, and Raft's timers.
+"""Defines the limits of calls, of the replicated state and of a node, and Raft's timers.
+
+A limit that concerns only one module is a constant in that module.
 
 Nothing grows without bound: a call that exceeds a size or a count fails with an error that names
 the limit.

@@ -6,11 +6,12 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import chain
 
-from rendezvous_raft.protocol.consensus import ROWS_AT_ONCE, SnapshotPart, rest
+from rendezvous_raft.protocol.consensus import ROWS_AT_ONCE, SnapshotPart
+from rendezvous_raft.protocol.maintenance import Pacer
 from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.machines import AnyKind, Machine
 from rendezvous_raft.replication.raft.log.payloads import membership_row
-from rendezvous_raft.replication.raft.log.snapshots import SnapshotFrame, encode_snapshot
+from rendezvous_raft.replication.raft.log.snapshots import SnapshotFrame, encode_row_by_row
 
 
 async def encode_state(
@@ -18,14 +19,20 @@ async def encode_state(
 ) -> AsyncGenerator[bytes]:
     """Yields the state at the first step, in the chunks of a snapshot file.
 
-    Other callbacks get the loop after each chunk.
+    The work yields to the callers of the node.
     """
+    pacer = Pacer(rows_at_once)
     capture = kind.capture(machine)
     try:
         rows = chain((membership_row(membership),), capture.rows())
-        for chunk in encode_snapshot(rows, rows_at_once):
-            yield chunk
-            await rest()
+        for chunk in encode_row_by_row(rows, rows_at_once):
+            is_slice_over = pacer.step()
+            if chunk:
+                yield chunk
+                pacer.resume()
+            if is_slice_over:
+                await pacer.pause()
+        await pacer.pause()
     finally:
         capture.close()
 

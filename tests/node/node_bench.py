@@ -74,7 +74,7 @@ def ulid(time_ms: int) -> str:
 
 def spend(seconds: float) -> None:
     """Blocks the event loop for some virtual time, as a computation does."""
-    asyncio.get_running_loop()._jumping.now_s += seconds
+    asyncio.get_running_loop().compute(seconds)
 
 
 async def timed(call: Awaitable[T]) -> tuple[T, float]:

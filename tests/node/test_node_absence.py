@@ -98,14 +98,19 @@ async def test_the_fuller_the_state_the_sooner_open_requests_leave(bench, state,
         bench.opened(branch(f"b{n}", "eu"), request_id=f"r{n}")
     state.time_ms += getattr(bench.limits, idle)
     bench.engine.state_bytes_max = most = int(state.size_bytes / share)
-    if command := Expiry(bench.engine, bench.limits, bench.ids, bench.node._waits)._eviction(state):
+    if command := Expiry(
+        bench.engine, bench.limits, bench.clock, bench.ids, bench.node._waits
+    )._eviction(state):
         assert command.lost_bytes_max == min(most // 20, 32 * 2**20)
         bench.elsewhere(command)
     assert (len(state.requests), command is None) == (left, left == 20)
 
 
 async def test_a_wait_protects_its_request_one_pulse_before_the_expiry(bench, state):
-    limits, expiry = bench.limits, Expiry(bench.engine, bench.limits, bench.ids, bench.node._waits)
+    limits, expiry = (
+        bench.limits,
+        Expiry(bench.engine, bench.limits, bench.clock, bench.ids, bench.node._waits),
+    )
     await bench.blocked(bench.wait(required=("b",)))
     for early_ms, kept in (1, []), (0, ["r1"]):
         state.time_ms = limits.settled_ttl_ms - limits.pulse_elapsed_ms_max - early_ms

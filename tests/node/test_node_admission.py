@@ -137,7 +137,7 @@ async def test_long_reads_leave_half_of_the_time_to_others(bench: NodeBench) -> 
     async def read() -> None:
         await bench.node._admission.turn_for_long_read()
         begun_s.append(loop.time())
-        loop._jumping.now_s += 0.2  # the time that the read takes
+        loop.compute(0.2)
 
     await asyncio.gather(*(read() for _ in range(5)))
     gaps_s = [later - earlier for earlier, later in itertools.pairwise(begun_s)]

@@ -117,7 +117,7 @@ async def test_one_command_evicts_as_many_small_requests_as_the_memory_needs(ben
     # semantics: T2
     state = await stuck(bench, 40, "open_ttl_ms")
     bench.engine.state_bytes_max = (state.size_bytes - 9 * (REQUEST_BYTES + BRANCH_BYTES)) * 4 // 3
-    expiry = Expiry(bench.engine, bench.limits, bench.ids, bench.node._waits)
+    expiry = Expiry(bench.engine, bench.limits, bench.clock, bench.ids, bench.node._waits)
     await expiry.run_once(bench.deadline_s)
     assert bench.engine.proposed_of(EvictRequests)[0].requests_max == 9
 
@@ -146,3 +146,29 @@ async def test_a_past_that_is_too_large_shrinks_and_costs_no_request(bench):
     await bench.pulses(2)
     assert (len(state.past.withdrawn), list(state.requests)) == (0, ["r0"])
     assert len(bench.engine.proposed_of(EvictRequests)) == 1
+
+
+@pytest.mark.parametrize(
+    ("commit_s", "is_nearly_full", "largest"),
+    [(0.002, False, 100), (0.16, False, 1_000), (0.002, True, 1_000)],
+)
+async def test_expiry_takes_small_steps_unless_they_cannot_keep_up(
+    bench, monkeypatch, commit_s, is_nearly_full, largest
+):
+    # semantics: L2
+    for number in range(2_000):
+        bench.opened(branch(f"b{number}", monitored=False), request_id=f"r{number}")
+    await bench.pulses(1)
+    state, propose = bench.engine.state.state, bench.engine.propose
+    state.time_ms += bench.limits.open_ttl_ms
+    if is_nearly_full:
+        bench.engine.state_bytes_max = state.size_bytes
+
+    async def propose_far_away(command, **options):
+        await advance(commit_s)
+        return await propose(command, **options)
+
+    monkeypatch.setattr(bench.engine, "propose", propose_far_away)
+    await bench.pulses(1)
+    assert not state.requests
+    assert max(one.requests_max for one in bench.engine.proposed_of(ExpireRequests)) == largest

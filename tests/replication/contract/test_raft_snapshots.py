@@ -13,8 +13,8 @@ from support.waiting import until
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import snapshot
+from rendezvous_raft.protocol.maintenance import Pacer
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication import backup
 from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft import snapshot_transfer
 from rendezvous_raft.replication.raft.log.durable_log import DiskFull, DurableLog, StorageError
@@ -169,12 +169,13 @@ async def test_a_snapshot_is_made_with_rests_while_commands_are_applied(
             await engine.propose(branch(f"b{number}"), deadline_s=soon_s())
         before = engine.state.revision, snapshot.digest(engine.state.state)
 
-        async def rest() -> None:
+        async def rest(_pacer: Pacer) -> None:
             nonlocal rests
             rests += 1
             await engine.propose(branch(f"late{rests}"), deadline_s=soon_s())
 
-        monkeypatch.setattr(backup, "rest", rest)
+        monkeypatch.setattr(Pacer, "step", lambda _pacer: True)
+        monkeypatch.setattr(Pacer, "pause", rest)
         await engine.take_snapshot()
         file = engine._snapshots.newest
         assert file is not None
@@ -182,4 +183,28 @@ async def test_a_snapshot_is_made_with_rests_while_commands_are_applied(
         made = snapshot.load(rows)
         assert (made.revision, snapshot.digest(made.state)) == before
         assert engine.state.revision == before[0] + rests
-        assert rests == -(-(len(rows) + 1) // 5) > 8
+        assert rests >= len(rows) > 40
+
+
+def entries_until_due(entry_bytes: int, snapshot_bytes: int, rank: float = 0.0) -> int:
+    return next(
+        count
+        for count in range(0, 10**8, 100)
+        if SnapshotPolicy().is_due(
+            entries=count, log_bytes=count * entry_bytes, snapshot_bytes=snapshot_bytes, rank=rank
+        )
+    )
+
+
+@pytest.mark.parametrize("entry_bytes", [1, 60, 1_000, 60_000])
+@pytest.mark.parametrize("snapshot_bytes", [0, 500_000, 33_000_000, 500_000_000])
+def test_snapshots_and_replay_are_both_bounded(entry_bytes: int, snapshot_bytes: int) -> None:
+    entries = entries_until_due(entry_bytes, snapshot_bytes)
+    assert snapshot_bytes / entries <= 2 * entry_bytes + 256
+    assert entries <= max(20_000, snapshot_bytes / 250)
+    assert entries * entry_bytes <= max(40e6, 0.6 * snapshot_bytes)
+
+
+@pytest.mark.parametrize("snapshot_bytes", [2_000_000, 100_000_000])
+def test_members_take_large_snapshots_at_different_times(snapshot_bytes: int) -> None:
+    assert len({entries_until_due(300, snapshot_bytes, place / 3) for place in range(3)}) == 3

@@ -14,8 +14,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rendezvous_raft._proto.compat import main_pb2, words23_pb2
 from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2, admin_service_pb2_grpc
-from rendezvous_raft.node import digests, ports
 from rendezvous_raft.observability.status_port import serving
+from rendezvous_raft.protocol import maintenance
 from rendezvous_raft.protocol.hooks import HEAD_BYTES_MAX
 from rendezvous_raft.server.api import admin_service, metadata_service
 from rendezvous_raft.server.api.json_api import METHODS
@@ -146,8 +146,8 @@ async def test_a_digest_may_outlast_other_calls_but_the_wait_for_its_revision_ma
     world, monkeypatch
 ):
     node = await world.node(limits={"call_timeout_ms_max": 1})
-    monkeypatch.setattr(digests, "ROWS_AT_ONCE", 1)
-    monkeypatch.setattr(ports, "REST_S", 0.01)  # a stand-in for a large state
+    monkeypatch.setattr(maintenance.Pacer, "step", lambda _pacer: True)
+    monkeypatch.setattr(maintenance, "REST_S", 0.01)  # a stand-in for a large state
     async with grpc.aio.insecure_channel(node.grpc_address) as channel:
         get_digest = admin_service_pb2_grpc.AdminServiceStub(channel).GetDigest
         assert (await get_digest(admin_service_pb2.GetDigestRequest())).digest

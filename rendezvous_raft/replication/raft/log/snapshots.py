@@ -117,6 +117,11 @@ def encode_snapshot(rows: Iterable[Row], rows_at_once: int = ROWS_AT_ONCE) -> It
     Raises:
         OverflowError, TypeError, ValueError: msgpack cannot encode a row.
     """
+    return filter(None, encode_row_by_row(rows, rows_at_once))
+
+
+def encode_row_by_row(rows: Iterable[Row], rows_at_once: int) -> Iterator[bytes | None]:
+    """Yields the chunks of `encode_snapshot`, and None after each row that completes no chunk."""
     packer = msgpack.Packer(autoreset=False)
     count = 0
     for row in rows:
@@ -126,6 +131,8 @@ def encode_snapshot(rows: Iterable[Row], rows_at_once: int = ROWS_AT_ONCE) -> It
             yield _chunk(packer.bytes(), count)
             packer.reset()
             count = 0
+        else:
+            yield None
     if count:
         yield _chunk(packer.bytes(), count)
 
