@@ -87,6 +87,7 @@ if __name__ == "__main__":
         result = {
             **response.json,
             "cookie": response.headers.get("Set-Cookie", "").partition(";")[0],
+            "cookies": [one.partition(";")[0] for one in response.headers.getlist("Set-Cookie")],
             "token": response.headers.get("rendezvous-token"),
             "counted": sum(reads_without_evidence().values()) > before,
         }

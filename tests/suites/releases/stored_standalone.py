@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from urllib.parse import urlsplit
 
 from stored_markers import STORES, create_tables, dump, schema_of, site_with, url_of, write_notes
 from support.released import PATIENCE_S
@@ -22,26 +23,38 @@ def with_values(rules, **values):
     return rules
 
 
-async def record(version, directory, target):
+def ports_of(store):
+    """Returns the ports of the primary and the replica."""
+    return [urlsplit(url_of(store, region)).port for region in store.regions]
+
+
+def rules_for(store, written):
+    """Returns recorded rules, whose `pairs` name the servers of this store."""
+    ports = dict(zip(written.get("ports", ()), ports_of(store), strict=False))
+    return re.sub(r"(?<=127.0.0.1:)\d+", lambda port: str(ports[int(port[0])]), written["rules"])
+
+
+async def record(version, directory, target, *, with_pairs):
     """Sets each datastore up with `init --standalone`, and lets the site write to it."""
     contents = {}
     for name, kind in STORES.items():
         (files := directory / name).mkdir(parents=True)
         async with kind(files, one_way_s=0) as store:
-            contents[name] = await asyncio.to_thread(_record_writes, version, store)
+            contents[name] = await asyncio.to_thread(_record_writes, version, store, with_pairs)
     (target / "standalone.json").write_text(json.dumps(contents, indent=1) + "\n")
 
 
-def _record_writes(version, store):
+def _record_writes(version, store, with_pairs):
     create_tables(store, "")
-    url = url_of(store, "eu") + "/blog" * (store.name == "mongodb")
-    init = ["init", "--standalone", "--apply-schema", "--service", "notes", url]
+    regions = ("eu", "us") if with_pairs else ("eu",)
+    urls = [url_of(store, region) + "/blog" * (store.name == "mongodb") for region in regions]
+    init = ["init", "--standalone", "--apply-schema", "--service", "notes", *urls]
     with version.python("-m", "rendezvous_raft", *init) as process:
         assert process.wait(PATIENCE_S) == 0
     file = version.tree / "rendezvous-rules.toml"
     rules = file.read_text()
     file.write_text(with_values(rules, cookie_max_age=10**9))  # so the stored token stays valid
     with site_with(version, store, "eu", file) as call:
-        carriers = write_notes(call)
+        carriers = write_notes(call) | {"ports": ports_of(store)}
     file.unlink()
     return {"rules": rules, "schema": schema_of(version, store), "data": dump(store), **carriers}
