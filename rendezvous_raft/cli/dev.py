@@ -430,7 +430,7 @@ def banner(
 
 def _address_lines(cluster: DevCluster, regions: Sequence[str]) -> list[str]:
     """Returns a table with the addresses of each region."""
-    rows = [("region", "node", "status page", "datastore" if cluster.store_urls else "")]
+    rows = [("region", "node", "pid", "status page", "datastore" if cluster.store_urls else "")]
     for number in range(max(len(cluster.nodes), len(cluster.store_urls))):
         region = regions[number % len(regions)]
         node = cluster.nodes[number] if number < len(cluster.nodes) else None
@@ -438,6 +438,7 @@ def _address_lines(cluster: DevCluster, regions: Sequence[str]) -> list[str]:
             (
                 region,
                 node.grpc_address if node else "",
+                str(cluster.process(node.name).pid) if node else "",
                 f"http://{node.http_address}/" if node else "",
                 cluster.store_urls.get(region, "") if number < len(regions) else "",
             )

@@ -75,6 +75,43 @@ def test_the_first_programs_work(program: str) -> None:
         ]
 
 
+def test_the_cluster_tutorial_prints_what_it_shows() -> None:
+    page = (ROOT / "docs" / "cluster-tutorial.md").read_text(encoding="utf-8")
+    (_, start), *blocks = re.findall(r"```(sh|text)\n(.*?)```", page, re.DOTALL)
+    variables = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    variables["RENDEZVOUS_OUTPUT"] = "table"  # as on a terminal
+    exports, output, statuses = "", "", []
+    with dev("--json", *start.removeprefix("rendezvous dev").split()) as process:
+        started = json.loads(process.stdout.readline())
+        for language, block in blocks:
+            if language == "text":
+                assert re.search(re.escape(block.strip()).replace("…", ".*"), output), output
+                continue
+            commands = with_real_values(block, started)
+            done = subprocess.run(
+                ["bash", "-ec", exports + commands], env=variables, text=True, check=False,
+                stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            )  # fmt: skip
+            exports += "".join(re.findall(r"(?m)^export .*\n", commands))
+            output = done.stdout
+            statuses.append(done.returncode)
+    assert statuses == [0, 0, 0, 5, 0, 0], "only the blocked wait times out"
+
+
+def with_real_values(commands: str, started: dict) -> str:
+    """Replaces the default ports of `rendezvous dev`, and the placeholder for the leader."""
+    nodes = started["nodes"]
+    addresses = {f"76{number}0": node["grpc"] for number, node in enumerate(nodes)}
+    addresses |= {"7605": started["store"]["eu"], "7615": started["store"]["us"]}
+    commands = re.sub(r"\b76\d\d\b", lambda port: addresses[port[0]].rpartition(":")[2], commands)
+    if "LEADER_PID" not in commands:
+        return commands
+    status = f"-m rendezvous_raft cluster status -o json --endpoints {nodes[0]['grpc']}"
+    leader = json.loads(output_of(sys.executable, *status.split()))["leader"]
+    (pid,) = (node["pid"] for node in nodes if node["name"] == leader)
+    return commands.replace("LEADER_PID", str(pid))
+
+
 def commands_of_the_readme() -> list[str]:
     """Except `scripts/test`, which runs these tests, and `rendezvous dev`, which others start."""
     commands = {
