@@ -413,6 +413,7 @@ def branches_for_subscriber(
     *,
     after: int = 0,
     examined_max: int | None = None,
+    newest_first: bool = False,
 ) -> tuple[list[Branch], int | None]:
     """Returns monitored branches that are open in a region or globally, oldest first (U1).
 
@@ -423,12 +424,15 @@ def branches_for_subscriber(
         since: the revision from which on branches were registered.
         after: the position to continue from. 0: the beginning.
         examined_max: how many open branches of the service to look at. None: all.
+        newest_first: reverses the order.
 
     Returns:
         The branches, and the position to continue from, or None at the end.
     """
     queue = state.queues.get(service)
-    examined = list(islice(queue.after(after), examined_max)) if queue else []
+    if not queue:
+        return [], None
+    examined = list(islice((queue.before if newest_first else queue.after)(after), examined_max))
     found = [b for b in examined if b.revision >= since and b.is_open_in(region)]
     return found, examined[-1].sequence if len(examined) == examined_max else None
 

@@ -7,7 +7,7 @@ interval of sequence numbers.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, dropwhile
 from typing import TypeVar
 
 from rendezvous_raft.core.request import Branch, Request
@@ -56,6 +56,18 @@ class InSequence:
             yield from (one for one in blocks[first].values() if one.sequence > sequence)
         for block in _blocks_from(blocks, first + 1):
             yield from block.values()
+
+    def before(self, sequence: int) -> Iterator[Branch]:
+        """Yields the branches with a lower sequence number, newest first. 0 yields all of them.
+
+        Change nothing in the meantime.
+        """
+        blocks = self._blocks
+        if not sequence:
+            sequence = (next(reversed(blocks), 0) + 1) * BLOCK_LEN
+        last = sequence // BLOCK_LEN
+        for number in dropwhile(last.__lt__, reversed(blocks)):
+            yield from (one for one in reversed(blocks[number].values()) if one.sequence < sequence)
 
 
 class RequestOrder:

@@ -9,6 +9,9 @@ few calls per second, and one that has returned gets the backlog only as fast as
 the service rejects a call because of its content, the batch is split in halves until the faulty
 close is alone.
 
+The closes of a backlog wait in a second queue, and take at most half of the window (M6.1). So the
+close of a new write finds room in the window, and only a short queue at the node.
+
 Readers must not wait for any of this (M10). A close releases them while it is in flight through
 their node. Whenever that is in doubt, the closer also gives the close to its `Releaser`: when the
 window has no room, when calls go to another node, and when a call is overdue or has failed.
@@ -43,7 +46,7 @@ from rendezvous_raft.errors import (
 )
 from rendezvous_raft.monitor.pacing import Backoff, Wakeup
 from rendezvous_raft.monitor.ports import MetadataService, MonitorObserver
-from rendezvous_raft.monitor.releaser import Releaser
+from rendezvous_raft.monitor.releaser import QUEUE_MAX, Releaser
 from rendezvous_raft.protocol.window import Window
 from rendezvous_raft.types import ALL_REGIONS, BranchId, Region
 
@@ -57,6 +60,8 @@ which is what a node reads from one stream, or the small batches of 640 ms."""
 OLDEST_SHARE = 4
 """With a backlog, one part in this many of a batch are the oldest closes, so that none starves. The
 rest are the newest ones, for which readers still wait."""
+BACKLOG_ACTIVE_MAX = PLACES_MAX * CLOSES_PER_PLACE // 2
+"""Closes of a backlog that may be in the main queue or in flight."""
 OVERDUE_S = 0.5
 """After this time without an answer, a call may have left the nearest node, or not reached it."""
 CALL_TIMEOUT_S = 5.0
@@ -133,6 +138,10 @@ class Closer:
         self._outstanding: dict[str, Backoff | None] = {}
         """The closes that are not settled. One that has failed by itself has its own back-off."""
         self._queue: deque[CloseSpec] = deque()
+        self._backlog: deque[CloseSpec] = deque()
+        self._backlog_active: set[str] = set()
+        """The branches that have left `_backlog`, until their closes are settled or refused."""
+        self._backlog_unreleased: deque[CloseSpec] = deque(maxlen=QUEUE_MAX)
         self._halves: deque[list[CloseSpec]] = deque()
         self._retries: list[tuple[float, int, CloseSpec]] = []
         self._retry_ticket = 0
@@ -164,14 +173,26 @@ class Closer:
         """Whether a new close would have to wait for an answer, or for the end of a pause."""
         return not self._window.room(self._in_flight, self._now())
 
-    def close_soon(self, branch_id: BranchId, *, is_global: bool, request_id: str = "") -> None:
+    def close_soon(
+        self,
+        branch_id: BranchId,
+        *,
+        is_global: bool,
+        request_id: str = "",
+        is_backlog: bool = False,
+    ) -> None:
         """Queues the close of a visible branch, unless it is queued already. Never blocks."""
         if branch_id in self._outstanding:
             return
         self._outstanding[branch_id] = None
         region = ALL_REGIONS if is_global else self._region
-        self._queue.append(CloseSpec(branch_id, region, request_id=request_id))
-        self._untold += 1
+        close = CloseSpec(branch_id, region, request_id=request_id)
+        if is_backlog:
+            self._backlog.append(close)
+            self._backlog_unreleased.append(close)
+        else:
+            self._queue.append(close)
+            self._untold += 1
         self._wakeup.ring()
 
     def release_soon(self, branch_ids: Iterable[BranchId], *, request_id: str) -> None:
@@ -208,6 +229,7 @@ class Closer:
     def _next_batch(self, now: float) -> tuple[list[CloseSpec] | None, float | None]:
         """Returns a batch to send now, or the time to try again (None: at the next wake-up)."""
         self._queue_due_retries(now)
+        self._queue_backlog()
         retry_at = self._retries[0][0] if self._retries else None
         if not self._halves and not self._queue:
             return None, retry_at
@@ -224,6 +246,20 @@ class Closer:
             self._release_untold()
         return self._take(min(BATCH_MAX, room * CLOSES_PER_PLACE, len(self._queue))), None
 
+    def _queue_backlog(self) -> None:
+        """Moves closes of the backlog to the oldest end of the queue, as far as there is room."""
+        unreleased = self._backlog_unreleased
+        if unreleased and (self._is_held_up or self._releaser.is_diverted(unreleased[-1])):
+            if not self.denied:
+                self._releaser.release_last(one for one in unreleased if one.branch_id in self)
+            unreleased.clear()
+        while self._backlog and len(self._backlog_active) < BACKLOG_ACTIVE_MAX:
+            close = self._backlog.popleft()
+            self._backlog_active.add(close.branch_id)
+            self._queue.appendleft(close)
+        if not self._backlog_active:
+            unreleased.clear()
+
     def _take(self, size: int) -> list[CloseSpec]:
         """Takes closes from both ends of the queue, and returns them in their order."""
         oldest = [self._queue.popleft() for _ in range(size // OLDEST_SHARE)]
@@ -239,6 +275,8 @@ class Closer:
     def _held_up(self, closes: list[CloseSpec]) -> None:
         self._is_held_up = True
         self._releaser.release_soon(closes)
+        if self._backlog_unreleased:
+            self._wakeup.ring()
 
     def _queue_due_retries(self, now: float) -> None:
         while self._retries and self._retries[0][0] <= now:
@@ -266,7 +304,7 @@ class Closer:
         finally:
             overdue.cancel()
             self._in_flight -= _places(batch)
-            if self._queue or self._halves or self._retries:
+            if self._queue or self._halves or self._retries or self._backlog:
                 self._wakeup.ring()
 
     def _call_answered(
@@ -320,6 +358,7 @@ class Closer:
             self._settle([close], verdict)
             return
         self._observer.closes_answered(verdict.value, 1)
+        self._backlog_active.discard(close.branch_id)
         backoff = self._outstanding[close.branch_id] or Backoff(
             self._random, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S
         )
@@ -338,6 +377,8 @@ class Closer:
             self._observer.closes_answered(verdict.value, len(branch_ids))
             for branch_id in branch_ids:
                 del self._outstanding[branch_id]
+            if self._backlog_active:
+                self._backlog_active.difference_update(branch_ids)
             if verdict.is_success:
                 self._releaser.forget(branch_ids)
             self._settled.set()

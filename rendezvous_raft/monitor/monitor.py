@@ -37,7 +37,7 @@ from rendezvous_raft.monitor.ports import (
     Selection,
 )
 from rendezvous_raft.monitor.prober import Prober
-from rendezvous_raft.monitor.schedule import INTERVAL_MAX_S, Schedule
+from rendezvous_raft.monitor.schedule import INTERVAL_MAX_S, OLD_AGE_S, Schedule
 from rendezvous_raft.monitor.shards import ALL, Shards
 from rendezvous_raft.monitor.subscriber import Subscriber
 from rendezvous_raft.protocol import horizon
@@ -64,6 +64,8 @@ LOOK_UP_AGE_S = 0.2
 """A node asks for a branch only after it has been missing for a little longer than this."""
 CLOCK_SKEW_S = 5.0
 """Differences between the clocks of two machines up to this size are expected."""
+NEW_BRANCHES_RESERVE = 0.1
+"""The share by which new branches may exceed `PENDING_MAX`, so that a backlog leaves them room."""
 
 _log = structlog.get_logger(__name__)
 
@@ -127,6 +129,8 @@ class OpenBranch:
     """When the branch was found visible, on the loop's clock. Its close is under way since then."""
     reported: bool = False
     """Whether the change feeds have reported it."""
+    is_backlog: bool = False
+    """Whether its probes and its close yield to those of new branches (M6.1)."""
 
 
 class PendingSet(dict[str, OpenBranch]):
@@ -362,16 +366,21 @@ class Monitor:
                 subscription, and the subscriber starts another one later.
         """
         branch_id, feeds = cast("BranchId", event.branch_id), self._feeds
-        if len(self._pending) >= PENDING_MAX and branch_id not in self._pending:
-            if live:
-                raise _too_many()
-            self._left_out.add(self._shards.owner_of(event.request_id))
-            return
         now = _now()
         since = self._opened_since(event, now) if live else self._listed_since(event, now)
+        is_backlog = now - since > CLOCK_SKEW_S
+        excess = len(self._pending) - PENDING_MAX
+        if excess >= 0 and branch_id not in self._pending:
+            reserve = 0 if is_backlog else int(NEW_BRANCHES_RESERVE * PENDING_MAX)
+            if excess >= reserve:
+                if live:
+                    raise _too_many()
+                self._left_out.add(self._shards.owner_of(event.request_id))
+                return
         known = self._pending.add(event, since=since)
         if known is None:
             return
+        known.is_backlog = is_backlog
         if feeds is not None:
             feeds.note_event()
             self._registration_was_late = known.reported = feeds.take(branch_id)
@@ -382,9 +391,12 @@ class Monitor:
         if known.reported:
             self._schedule.reported_first(now - since)
             self._found(known, now)
+            return
+        if is_backlog:
+            self._schedule.add_backlog(branch_id, since, now=now)
         else:
             self._schedule.add(branch_id, since, is_late=self._may_be_look_up(event))
-            self._prober.schedule_changed()
+        self._prober.schedule_changed()
 
     def closed(self, event: SubscriptionEvent) -> None:
         """Removes a branch that somebody closed, or that expired."""
@@ -534,6 +546,7 @@ class Monitor:
         if known.visible_at is not None:
             return
         known.visible_at, opened = now, known.opened
+        known.is_backlog |= now - known.since > OLD_AGE_S
         if opened.registered_at is None:
             self._observer.became_visible(now - known.since)
         else:
@@ -541,18 +554,24 @@ class Monitor:
             self._observer.became_visible(max(0.0, lag_s))
         early_closer = self._shards.early_closers[self._shards.owner_of(opened.request_id)]
         if opened.is_global or opened.branch_id not in early_closer:
-            self._close(opened)
+            self._close(known)
 
-    def _close(self, branch: SubscriptionEvent) -> None:
+    def _close(self, known: OpenBranch) -> None:
+        branch = known.opened
         name = self._shards.closer_name(branch)
         closer, request_id = self._shards.closers[name], "" if name == ALL else branch.request_id
         branch_id = cast("BranchId", branch.branch_id)
-        closer.close_soon(branch_id, is_global=branch.is_global, request_id=request_id)
+        closer.close_soon(
+            branch_id,
+            is_global=branch.is_global,
+            request_id=request_id,
+            is_backlog=known.is_backlog,
+        )
 
     def _close_visible(self) -> None:
         for known in self._pending.values():
             if known.visible_at is not None:
-                self._close(known.opened)
+                self._close(known)
 
     def _settled_early(self, branch_ids: list[BranchId], verdict: CloseVerdict) -> None:
         """Settles the branches that were delivered while their early closes were in flight."""
@@ -565,7 +584,7 @@ class Monitor:
             if known is None or known.visible_at is None:
                 continue
             if not verdict.is_success:
-                self._close(known.opened)
+                self._close(known)
             elif branch_id not in self._shards.closers[self._shards.closer_name(known.opened)]:
                 self._settled([branch_id], verdict)
 

@@ -63,6 +63,12 @@ class Releaser:
                 self._queue.popitem(last=False)
             self._wakeup.ring()
 
+    def release_last(self, closes: Iterable[CloseSpec]) -> None:
+        """Queues releases behind all others, as far as there is room. Never blocks."""
+        if self._service is not None:
+            self._put_back([close for close in closes if close.region])
+            self._wakeup.ring()
+
     def forget(self, branch_ids: Iterable[str]) -> None:
         """Drops the queued releases of branches that are closed."""
         if self._queue:

@@ -95,6 +95,7 @@ class _Scheduled:
     failures: int = 0
     absent_at: float | None = None
     last_outcome: ProbeOutcome | None = None
+    is_backlog: bool = False
 
 
 class Schedule:
@@ -137,6 +138,12 @@ class Schedule:
         scheduled = _Scheduled(at=at, due_at=at if is_late else at + first_probe_s)
         self._scheduled[branch_id] = scheduled
         self._place(branch_id, scheduled)
+
+    def add_backlog(self, branch_id: BranchId, at: float, *, now: float) -> None:
+        """Schedules a branch that the monitor has learned of late. It queues with the old ones."""
+        if branch_id not in self._scheduled:
+            scheduled = self._scheduled[branch_id] = _Scheduled(at=at, due_at=now, is_backlog=True)
+            self._place(branch_id, scheduled)
 
     def remove(self, branch_id: BranchId) -> None:
         """Removes a branch from the schedule, if it is there."""
@@ -246,7 +253,8 @@ class Schedule:
     def _place(self, branch_id: BranchId, scheduled: _Scheduled) -> None:
         self._ticket += 1
         scheduled.ticket = self._ticket
-        heap = self._old if scheduled.due_at - scheduled.at > OLD_AGE_S else self._young
+        is_old = scheduled.is_backlog or scheduled.due_at - scheduled.at > OLD_AGE_S
+        heap = self._old if is_old else self._young
         heapq.heappush(heap, (scheduled.due_at, scheduled.ticket, branch_id))
 
     def _take(self, heap: list[tuple[float, int, BranchId]]) -> BranchId:
@@ -276,10 +284,11 @@ class Schedule:
             heapq.heappush(self._old, heapq.heappop(self._young))
         # With a long backlog, one pass over the whole heap is cheaper than moving one at a time.
         young, old = self._young, self._old
-        old.extend(place for place in young if not self._is_young(place, now))
+        for place in young:
+            if not self._is_young(place, now):
+                heapq.heappush(old, place)
         young[:] = [place for place in young if self._is_young(place, now)]
         heapq.heapify(young)
-        heapq.heapify(old)
 
     def _is_young(self, place: tuple[float, int, BranchId], now: float) -> bool:
         scheduled = self._scheduled.get(place[2])

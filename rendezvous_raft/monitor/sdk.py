@@ -62,6 +62,8 @@ class SdkMetadataService:
         self._subscribe = (
             partial(client.subscribe, observe_only=True) if observe_only else client.subscribe
         )
+        if isinstance(client, AsyncClient) and not observe_only:
+            self._subscribe = partial(client.subscribe, newest_first=True)
         self._client = client
         self._shards: tuple[str, ...] = ()
         self._releases = Releases(client, OneRound) if isinstance(client, AsyncClient) else None
@@ -74,7 +76,7 @@ class SdkMetadataService:
         return self._shards
 
     def subscribe(self, selection: Selection) -> AsyncGenerator[SubscriptionEvent, None]:
-        """Yields the open branches, then changes. Always starts with the full list."""
+        """Yields the full list of open branches, and the changes during and after that list."""
         return self._subscribe(
             selection.service,
             selection.region,

@@ -42,7 +42,7 @@ class DeliveryTarget(Protocol):
         ...
 
     def opened(self, event: SubscriptionEvent, *, live: bool) -> None:
-        """A branch is open. `live` is false if the branch is part of the list."""
+        """A branch is open. `live` is false until the list has ended."""
         ...
 
     def closed(self, event: SubscriptionEvent) -> None:

@@ -63,7 +63,7 @@ GRPC_MESSAGE_BYTES_MAX = 1024 * 1024
 """Bytes of one gRPC message, in either direction."""
 PENDING_MAX = 1_000_000
 """Open branches that one monitor keeps in memory. The service keeps the others until there is
-room."""
+room. New branches may exceed this limit by a tenth."""
 CONTEXT_BYTES_MAX = 2_048
 """Bytes of an encoded context. Leaves room in an SQS attribute and in gRPC headers."""
 CONTEXT_BRANCHES_MAX = 16

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from node_bench import IDENTITY, NodeBench, Reader, branch, close, failure_of, ids_of, key
 
-from chaos.benches.virtual_time import run_virtual, settle, take_turns, turns
+from chaos.benches.virtual_time import advance, run_virtual, settle, take_turns, turns
 from rendezvous_raft import errors
 from rendezvous_raft.core import queries
-from rendezvous_raft.core.commands import Command, ExpireRequests
+from rendezvous_raft.core.commands import Command, ExpireRequests, LookUpBranches, WantedBranch
 from rendezvous_raft.core.model import Branch
 from rendezvous_raft.node import subscriptions
 from rendezvous_raft.node.calls import BranchIsClosed, BranchIsOpen, SubscriptionKey, Synced
@@ -420,3 +421,70 @@ async def test_readers_at_different_positions_each_get_every_change_in_parts(ben
 
 async def test_a_node_without_subscribers_reports_no_queue(bench: NodeBench) -> None:
     assert bench.node.statistics().subscription_queue_len_longest == 0
+
+
+@pytest.mark.parametrize("count", [0, 1, PART_LEN_MAX, 511, 512, 1_537])
+async def test_newest_first_lists_each_open_branch_once(bench: NodeBench, count: int) -> None:
+    # semantics: U1.5
+    names = [f"b{number}" for number in range(count)]
+    bench.opened(*(branch(name, "eu") for name in names))
+    reader, listed = Reader(bench, replace(key(), newest_first=True)), []
+    while "SYNCED" not in listed:
+        listed += ids_of(await reader.read())
+    assert listed == [*reversed(names), "SYNCED"]
+
+
+@pytest.mark.parametrize("group", ["", "g"])
+async def test_a_backlog_delays_no_new_branch_and_its_closes_end_no_stream(group: str) -> None:
+    # semantics: U1.5, U3
+    bench = NodeBench(limits=NodeLimits(subscription_queue_len_max=1_200))
+    bench.remembering()
+    bench.opened(*(branch(f"b{number}", "eu") for number in range(4_000)))
+    reader = Reader(bench, replace(key(group=group), newest_first=True))
+    delivered, events, rounds = [], [], 0
+    while "SYNCED" not in ids_of(events):
+        events = await reader.read()
+        opened = [one.branch_id for one in events if isinstance(one, BranchIsOpen)]
+        delivered += opened
+        assert rounds < 2 or f"new{rounds - 1}" in delivered
+        rounds += 1
+        bench.opened(branch(f"new{rounds}", "eu"))
+        bench.elsewhere(bench.closing(*(close(name, "eu") for name in opened)))
+        await advance(0.01)
+    assert rounds >= 8
+    assert len(delivered) == len(set(delivered))
+    assert sum(name.startswith("b") for name in delivered) == 4_000
+    await bench.close()
+
+
+async def test_new_branches_of_a_lost_member_overtake_the_backlog(bench: NodeBench) -> None:
+    # semantics: U1.5, U5.1
+    bench.remembering()
+    bench.opened(*(branch(f"b{number}", "eu") for number in range(4_000)))
+    stays, leaves = (Reader(bench, replace(key(group="g"), newest_first=True)) for _ in range(2))
+    await stays.read()
+    await leaves.read()
+    missing = {f"new{number}" for number in range(40)}
+    bench.opened(*(branch(name, "eu") for name in missing))
+    missing -= set(ids_of(await stays.read()))
+    assert missing
+    await leaves.close()
+    await settle()
+    assert missing <= set(ids_of(await stays.read()))
+
+
+async def test_a_member_keeps_a_branch_whose_listing_overtook_its_look_up(bench, monkeypatch):
+    # semantics: U5, T7
+    monkeypatch.setattr(subscriptions, "BATCHES_PER_PART_MAX", 1)
+    bench.remembering()
+    stays, leaves = (Reader(bench, key(group="g")) for _ in range(2))
+    await stays.read()
+    await leaves.read()
+    bench.opened(*(branch(f"b{number}", "eu") for number in range(PART_LEN_MAX)))
+    bench.elsewhere(bench.closing(*(close(f"b{number}", "eu") for number in range(PART_LEN_MAX))))
+    bench.elsewhere(LookUpBranches(b"ask", (WantedBranch("late", "r1", "post"),), 0))
+    bench.opened(branch("late", "eu"))
+    await leaves.close()
+    await settle()
+    kinds = [type(one) for one in await stays.read_nowait() if one.branch_id == "late"]
+    assert kinds[-2:] == [BranchIsClosed, BranchIsOpen]

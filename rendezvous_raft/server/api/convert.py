@@ -476,5 +476,6 @@ def subscription_key(request: pb.SubscribeRequest) -> SubscriptionKey:
         announces=not request.observe_only,
         looks_up=not request.observe_only,
         needs_leader=True,
+        newest_first=request.newest_first,
         cluster_identity=request.cluster_identity,
     )

@@ -1740,6 +1740,7 @@ class SubscribeRequest(_message.Message):
     BATCHES_FIELD_NUMBER: _builtins.int
     OBSERVE_ONLY_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """Service of the branches; must not be empty."""
     region: _builtins.str
@@ -1768,6 +1769,12 @@ class SubscribeRequest(_message.Message):
     """
     shard: _builtins.str
     """Name of the only shard whose branches are wanted; empty: all shards."""
+    newest_first: _builtins.bool
+    """Lists the open branches newest first, and sends new branches and closes between the parts of
+    that list. Set it in a monitor, so that new writes do not wait behind a backlog. Events before
+    SYNCED are then not in the order of their revisions, so do not resume from one of them. Nodes of
+    release 0.6.0 and older ignore this field.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Tags of the branches, at most 64; empty: all branches."""
@@ -1784,10 +1791,11 @@ class SubscribeRequest(_message.Message):
         batches: _builtins.bool = ...,
         observe_only: _builtins.bool = ...,
         shard: _builtins.str = ...,
+        newest_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "cluster_identity", b"cluster_identity", "group", b"group", "observe_only", b"observe_only", "region", b"region", "resume_revision", b"resume_revision", "service", b"service", "shard", b"shard", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "cluster_identity", b"cluster_identity", "group", b"group", "newest_first", b"newest_first", "observe_only", b"observe_only", "region", b"region", "resume_revision", b"resume_revision", "service", b"service", "shard", b"shard", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1795,7 +1803,8 @@ Global___SubscribeRequest: _TypeAlias = SubscribeRequest  # noqa: Y015
 
 @_typing.final
 class SubscribeResponse(_message.Message):
-    """The next events of a subscription, in the order in which they happened. At least one.
+    """The next events of a subscription. At least one. They are in the order in which they happened,
+    unless the request has set newest_first.
 
     Clients of release 294f089 parse this message as a SubscriptionEvent. Unless the request asks for
     batches, the message therefore also has the fields of its only event. Fields 1 and 2 have other
