@@ -390,7 +390,7 @@ async def test_a_snapshot_that_replaces_the_state_is_a_change(bench: NodeBench) 
     bench.opened(branch("b1", "eu"))
     watch = Watch(bench)
     await watch.next()
-    await watch.next_after(bench.node._on_state_replaced)
+    await watch.next_after(bench.node._fan_out.on_state_replaced)
     await watch.close()
 
 

@@ -14,17 +14,18 @@ import pytest
 
 from rendezvous_raft import errors
 from rendezvous_raft.core import batches
-from rendezvous_raft.core.commands import CloseBranches, Pulse, RegisterBranches
+from rendezvous_raft.core.commands import Pulse, RegisterBranches
 from rendezvous_raft.core.events import WaitLeaseEnded, WaitLeaseRenewed
 from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.memory import Answers
-from rendezvous_raft.core.results import BranchesClosed, BranchesRegistered, CloseOutcome
+from rendezvous_raft.core.results import BranchesRegistered, CloseOutcome
 from rendezvous_raft.node import absence, parked_waits
 from rendezvous_raft.node.admission import Admission
+from rendezvous_raft.node.closes import Closes
 from rendezvous_raft.node.conditions import Condition, EarlyReleases, Wakes
 from rendezvous_raft.node.expiry import Expiry
+from rendezvous_raft.node.fan_out import FanOut
 from rendezvous_raft.node.leases import Lease, LeaseKeeper
-from rendezvous_raft.node.node import Node
 from rendezvous_raft.node.parked_waits import ParkedWaits
 from rendezvous_raft.node.subscriptions import Subscriptions
 from rendezvous_raft.node.writes import Write
@@ -37,15 +38,11 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 def close_is_acknowledged_and_not_proposed(patch: pytest.MonkeyPatch) -> None:
     """Acknowledges closes without proposing them (W4)."""
-    original = Node._propose
 
-    async def propose(self: Any, command: Any, deadline_s: float, **options) -> Any:
-        if isinstance(command, CloseBranches):
-            outcomes = tuple(CloseOutcome.CLOSED for _ in command.closes)
-            return BranchesClosed(outcomes), self.replicator.state.revision
-        return await original(self, command, deadline_s, **options)
+    async def propose(self: Any, _closing: Any, closes: Any, _deadline_s: float) -> Any:
+        return [CloseOutcome.CLOSED for _ in closes], self._replicator.state.revision
 
-    patch.setattr(Node, "_propose", propose)
+    patch.setattr(Closes, "_propose_closes", propose)
 
 
 def branches_wake_no_wait(patch: pytest.MonkeyPatch) -> None:
@@ -55,7 +52,7 @@ def branches_wake_no_wait(patch: pytest.MonkeyPatch) -> None:
 
 def leases_wake_no_wait(patch: pytest.MonkeyPatch) -> None:
     """Wakes no waits when another wait begins or ends (S5)."""
-    original = Node._on_applied
+    original = FanOut.on_applied
 
     def on_applied(self: Any, batch: Any) -> None:
         wake, self._waits.wake = self._waits.wake, lambda *_: None
@@ -71,7 +68,7 @@ def leases_wake_no_wait(patch: pytest.MonkeyPatch) -> None:
         finally:
             self._waits.wake = wake
 
-    patch.setattr(Node, "_on_applied", on_applied)
+    patch.setattr(FanOut, "on_applied", on_applied)
 
 
 def lease_outlives_its_wait(patch: pytest.MonkeyPatch) -> None:
