@@ -2,26 +2,36 @@
 
 Each request registers one branch in two regions, waits in the second region, and closes the branch
 in both. The figures of the nodes are those of their metrics.
+
+A load of a minute or more also gets one row for each minute. These rows show whether local waits
+stay fast while the state grows, requests expire and the nodes take snapshots.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import itertools
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from rendezvous_raft.admin.load import drive
+from rendezvous_raft.admin.figures import cell
+from rendezvous_raft.admin.load import Tally, drive, load_process
 from rendezvous_raft.client import AsyncClient
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster
 from rendezvous_raft.devcluster.topology import RegionLatencies
 from rendezvous_raft.lab.capacity import Announce
 from rendezvous_raft.lab.local_cluster import PATIENCE_S, SERVICE, agreed_leader, metrics_of, total
-from rendezvous_raft.lab.report import Panel, Report
+from rendezvous_raft.lab.report import Panel, Report, Row, heading
 
 REGIONS = ("eu", "us", "ap")
 RTT_MS = "eu-us=90,eu-ap=160,us-ap=200"
 OUTSTANDING = 1_000
 """Registrations in flight while the state is filled."""
+MINUTE_S = 60.0
+LOCAL_WAITS_PER_S = 60
+"""The waits that measure the latency. The nodes take turns to answer them."""
 _CPU, _RESIDENT = "process_cpu_seconds_total", "process_resident_memory_bytes"
 _STATE = "rendezvous_state_bytes"
 
@@ -48,7 +58,11 @@ async def measure_sizing(
             announce(f"{rate} requests per second")
             leader = await agreed_leader(cluster)
             before, sent = await _metrics(cluster), _sent_bytes(cluster)
-            tally = await drive(lambda: _request(writer, reader), rate=rate, seconds=seconds)
+            load = _Load(writer, reader)
+            async with asyncio.TaskGroup() as tasks:
+                if minutes := int(seconds / MINUTE_S):
+                    tasks.create_task(_watch(cluster, load, minutes, report, announce))
+                tally = await drive(load.request, rate=rate, seconds=seconds)
             after = await _metrics(cluster)
             report.problems += tally.problems
             report.rows += (
@@ -68,14 +82,103 @@ async def measure_sizing(
     return report
 
 
+class LocalWaits:
+    """Waits for a settled request at each node. It has its own process, apart from the load."""
+
+    def __init__(self, addresses: list[str]) -> None:
+        self._clients = [AsyncClient(address, region="eu") for address in addresses]
+        self._request_id, self._revision = "", 0
+
+    async def renew(self) -> None:
+        """Settles a new request to wait for, because the previous one will expire."""
+        first = self._clients[0]
+        with first.request() as request:
+            branch = await first.register_branch(SERVICE, regions=["eu"])
+        closed = await first.close_branch(branch.branch_id, "eu")
+        for client in self._clients:
+            await client.wait_request(request.request_id, min_revision=closed.revision)
+        self._request_id, self._revision = request.request_id, closed.revision
+        gc.freeze()  # a full collection in this process would look like a slow node
+
+    async def measure(self, seconds: float) -> Tally:
+        """Starts waits on a fixed schedule, and times each one from its start to its answer."""
+        tally, clients = Tally(seconds), itertools.cycle(self._clients)
+
+        async def wait() -> None:
+            with tally.timing():
+                await next(clients).wait_request(self._request_id, min_revision=self._revision)
+
+        waits, renewal = await asyncio.gather(
+            drive(wait, rate=LOCAL_WAITS_PER_S, seconds=seconds), drive(self.renew, count=1)
+        )
+        tally.errors = renewal.errors | waits.errors
+        return tally
+
+
+class _Load:
+    """Sends requests, and counts how they end."""
+
+    def __init__(self, writer: AsyncClient, reader: AsyncClient) -> None:
+        self._clients = writer, reader
+        self.succeeded = self.failed = 0
+
+    async def request(self) -> None:
+        try:
+            await _request(*self._clients)
+        except Exception:
+            self.failed += 1
+            raise
+        self.succeeded += 1
+
+
+async def _watch(
+    cluster: DevCluster, load: _Load, minutes: int, report: Report, announce: Announce
+) -> None:
+    """Adds a row for each minute of a load, and announces the row at once."""
+    end_s, before = time.monotonic(), await _counts(cluster, load)
+    rows: list[Row] = []
+    addresses = [node.grpc_address for node in cluster.nodes]
+    async with load_process(LocalWaits, addresses=addresses) as probe:
+        await probe.call("renew")
+        for minute in range(1, minutes + 1):
+            end_s += MINUTE_S
+            waits = Tally(**await probe.call("measure", seconds=max(1, end_s - time.monotonic())))
+            after = await _counts(cluster, load)
+            row: dict[str, float] = {"minute": minute}
+            row |= {name: round(count - before[name]) for name, count in after.items()}
+            row["failed"] += sum(waits.errors.values())
+            row |= {
+                f"wait_{name}": waits.figures[name] for name in ("p50_ms", "p99_ms", "worst_ms")
+            }
+            announce(", ".join(f"{heading(name)} {cell(value)}" for name, value in row.items()))
+            report.problems += waits.problems
+            rows.append(row)
+            before = after
+    report.tables.setdefault("minutes", []).extend(rows)
+
+
+async def _counts(cluster: DevCluster, load: _Load) -> dict[str, float]:
+    """Returns what has happened since the start. Snapshots are those of all nodes together."""
+    pages = await _metrics(cluster)
+    return {
+        "requests": load.succeeded,
+        "failed": load.failed,
+        "elections": max(total(page, "rendezvous_raft_term") for page in pages),
+        "snapshots": total("\n".join(pages), "rendezvous_raft_snapshot_duration_seconds_count"),
+        "expired": total(pages[0], "rendezvous_requests_expired_total"),
+    }
+
+
 async def _request(writer: AsyncClient, reader: AsyncClient) -> None:
     with writer.request() as request:
         branch = await writer.register_branch(SERVICE, regions=["eu", "us"])
     wait = reader.wait_request(request.request_id, service=SERVICE, min_revision=branch.revision)
     async with asyncio.TaskGroup() as calls:
-        calls.create_task(wait)
+        waited = calls.create_task(wait)
         calls.create_task(writer.close_branch(branch.branch_id, "eu"))
         calls.create_task(reader.close_branch(branch.branch_id, "us"))
+    if waited.result().timed_out:
+        raise TimeoutError
 
 
 async def _fill(cluster: DevCluster, client: AsyncClient, count: int, report: Report) -> None:

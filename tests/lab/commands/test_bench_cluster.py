@@ -116,12 +116,15 @@ def test_hooks_calls_each_hook(bench):
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_sizing_reports_each_node(bench):
+def test_sizing_reports_each_node(bench, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.lab.sizing.MINUTE_S", 0.25)
     answer = bench("sizing --rate 20 --duration 0.5s --requests 50")
     assert sorted(row["role"] for row in answer["rows"]) == ["follower", "follower", "leader"]
     assert all(row["kB_between_nodes"] > 0 for row in answer["rows"])
     assert [row["requests"] for row in answer["open_requests"]] == [50] * 3
     assert all(row["MB_on_disk"] > 0 for row in answer["open_requests"])
+    assert [(row["minute"], row["failed"]) for row in answer["minutes"]] == [(1, 0), (2, 0)]
+    assert all(row["wait_p99_ms"] > 0 for row in answer["minutes"])
 
 
 @pytest.mark.slow
