@@ -451,6 +451,10 @@ class Waiter:
     """Is called once, in a later callback of the event loop, unless the wait is cancelled."""
 
     is_in_progress = True
+    has_own_call = False
+    """Whether it is a unary call, which takes more memory than an item of an Execute stream."""
+    reserved_bytes = 0
+    """The memory that `Admission` counts for it."""
     is_parked = False
     """Whether it counts among the parked waits."""
     has_condition = False

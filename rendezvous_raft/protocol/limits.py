@@ -127,7 +127,8 @@ class NodeLimits:
     proposal_bytes_in_flight_max: int = 64 * 1024 * 1024
     """Bytes of the encoded writes in flight. The node rejects more with `Overloaded`."""
     waiters_max: int = 100_000
-    """Calls that are parked: waits, and writes that wait for a registration."""
+    """Calls that are parked: waits, and writes that wait for a registration. Unless the settings
+    name this limit, the node also refuses to park calls beyond a quarter of its free memory."""
     wait_timeout_ms_max: int = 300_000
     """Longest timeout of a wait. Also the default."""
     call_timeout_ms_max: int = 30_000

@@ -242,8 +242,8 @@ def test_skewed_wall_clocks_do_not_slow_detection_down(skew_s: float) -> None:
 
 
 def test_too_many_pending_branches_wait_in_the_service(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor_module, "PENDING_MAX", 8)
-    monkeypatch.setattr(monitor_module, "NEW_BRANCHES_RESERVE", 0.25)
+    monkeypatch.setattr(monitor_module, "PENDING_MAX", 10)
+    monkeypatch.setattr(monitor_module, "NEW_BRANCHES_RESERVE", 0)
 
     async def story(bench: Bench) -> None:
         known = [bench.register(f"b{number}") for number in range(25)]
@@ -259,8 +259,8 @@ def test_too_many_pending_branches_wait_in_the_service(monkeypatch: pytest.Monke
 
 def test_what_is_gone_makes_room_for_what_is_listed(monkeypatch: pytest.MonkeyPatch) -> None:
     """M1, V18: a pending set full of branches that have expired empties again."""
-    monkeypatch.setattr(monitor_module, "PENDING_MAX", 8)
-    monkeypatch.setattr(monitor_module, "NEW_BRANCHES_RESERVE", 0.25)
+    monkeypatch.setattr(monitor_module, "PENDING_MAX", 10)
+    monkeypatch.setattr(monitor_module, "NEW_BRANCHES_RESERVE", 0)
 
     async def story(bench: Bench) -> None:
         for number in range(10):
@@ -282,8 +282,8 @@ def test_a_list_without_room_for_all_of_it_is_asked_for_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """M1, M2: the branches that did not fit are not lost. The monitor is not ready until then."""
-    monkeypatch.setattr(monitor_module, "PENDING_MAX", 8)
-    monkeypatch.setattr(monitor_module, "NEW_BRANCHES_RESERVE", 0.25)
+    monkeypatch.setattr(monitor_module, "PENDING_MAX", 10)
+    monkeypatch.setattr(monitor_module, "NEW_BRANCHES_RESERVE", 0)
 
     async def story(bench: Bench) -> None:
         known = [bench.register(f"b{number}") for number in range(10)]

@@ -149,7 +149,12 @@ class NodeBench:
     """One node, not opened: the pulse runs only where a test opens it."""
 
     def __init__(
-        self, *, limits: NodeLimits | None = None, early_release: bool = True, name: str = "n1"
+        self,
+        *,
+        limits: NodeLimits | None = None,
+        early_release: bool = True,
+        name: str = "n1",
+        **options,
     ) -> None:
         self.clock = LoopClock()
         self.engine = Engine(self.clock)
@@ -164,6 +169,7 @@ class NodeBench:
             limits=self.limits,
             observer=self.book,
             early_release=early_release,
+            **options,
         )
         self._tasks: list[asyncio.Task[object]] = []
         self.timeout_s = DEADLINE_S

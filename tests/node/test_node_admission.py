@@ -32,7 +32,7 @@ from rendezvous_raft.node.calls import NumberedRegistration
 from rendezvous_raft.protocol import limits
 from rendezvous_raft.protocol.consensus import SharedLimit
 from rendezvous_raft.protocol.limits import NodeLimits
-from rendezvous_raft.types import CommandId, RequestId
+from rendezvous_raft.types import CommandId, Consistency, RequestId, WaitOutcome
 
 
 async def test_waits_in_progress_are_bounded() -> None:
@@ -274,3 +274,54 @@ async def test_answers_that_arrive_with_a_stall_still_count(bench):
     await bench.node.keep_house()
     await settle()
     assert (read.result().revision, write.result(), faults) == (1, 1, [])
+
+
+async def fill_with_waits(bench: NodeBench, **options) -> list[asyncio.Task]:
+    """Starts waits until the node refuses one, and returns those in progress."""
+    calls = []
+    for _ in range(100):
+        call = bench.start(bench.wait(**options))
+        await settle()
+        if call.done():
+            with pytest.raises(errors.Overloaded, match=r"fill the 1 MB .*waiters_max"):
+                await call
+            return calls
+        calls.append(call)
+    pytest.fail("no wait was refused")
+
+
+@pytest.mark.parametrize("end", ["close", "timeout", "cancel"])
+async def test_waits_fit_their_memory_and_give_it_back(end: str) -> None:
+    # semantics: L3
+    bench = NodeBench(wait_bytes_max=1e6)
+    bench.opened(branch("b1", "eu"))
+    calls = await fill_with_waits(bench)
+    if end == "close":
+        await bench.close_all(close("b1", "eu"))
+    for call in calls if end == "cancel" else ():
+        call.cancel()
+    await asyncio.wait(calls)
+    bench.opened(branch("b2", "eu"))
+    assert len(await fill_with_waits(bench)) == len(calls) > 20
+    await bench.close()
+
+
+async def test_a_node_full_of_blocked_waits_answers_those_for_visible_writes() -> None:
+    # semantics: L3
+    bench = NodeBench(wait_bytes_max=1e6)
+    bench.opened(branch("b1", "eu"))
+    bench.opened(branch("b2", "eu"), request_id="r2")
+    await bench.close_all(close("b2", "eu"))
+    await fill_with_waits(bench)
+    for freshness in LOCAL, replace(LOCAL, consistency=Consistency.LINEARIZABLE):
+        answer = await bench.wait(request_id="r2", freshness=freshness)
+        assert answer.outcome is not WaitOutcome.TIMED_OUT
+    await bench.close()
+
+
+async def test_waits_for_a_future_revision_fit_the_memory_too() -> None:
+    # semantics: L3
+    bench = NodeBench(wait_bytes_max=1e6)
+    future = replace(LOCAL, consistency=Consistency.SESSION, min_revision=99)
+    assert await fill_with_waits(bench, freshness=future)
+    await bench.close()

@@ -1,7 +1,8 @@
-"""How much memory this process may use, and how much of it the replicated state may take."""
+"""How much memory this process may use, and how much of it the state and the waits may take."""
 
 from __future__ import annotations
 
+import math
 import os
 import resource
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from rendezvous_raft.settings.node import NodeConfig
 STATE_SHARE = 0.4
 """The part of the free memory that the state may take. While a node installs a snapshot, it holds
 two states. The rest is for the log, the calls in progress and the gaps between objects."""
+WAITS_SHARE = 0.25
+"""The part of the free memory that waits in progress may take."""
 
 ADDRESSES_RESERVED = 256 * 1024 * 1024
 """Bytes of address space for threads that start later. They reserve much more than they use."""
@@ -25,6 +28,13 @@ def within_memory(config: NodeConfig) -> NodeConfig:
     return config.model_copy(
         update={"limits": {**config.limits, "state_bytes_max": state_bytes_max}}
     )
+
+
+def room_for_waits(config: NodeConfig) -> float:
+    """Returns how many bytes the waits may take. Infinite if the settings name `waiters_max`."""
+    if "waiters_max" in config.limits:
+        return math.inf
+    return room_for_state() * WAITS_SHARE / STATE_SHARE
 
 
 def room_for_state(root: Path = Path("/")) -> int:
