@@ -45,7 +45,7 @@ LINE_EVERY_S = 60.0
 @click.option(
     "--nodes",
     type=click.IntRange(1, 9),
-    help="Number of nodes that found each cluster; by default 3, 5 and 7 in turn.",
+    help="Number of nodes that found each cluster; by default 3, 5, 3, 7 and 3 in turn.",
 )
 @click.option("--duration", default=30.0, show_default=True, help="Simulated seconds of each seed.")
 @click.option("--minutes", type=float, help="Stop after this time, even if seeds are left.")
@@ -84,8 +84,8 @@ def main(
 
     Each seed is one cluster. The seed decides everything that happens, so it can be repeated
     exactly. Nodes are killed and paused, links are cut, and disks fail. In a quarter of the seeds
-    an operator adds and removes members. In a fifth, members with damaged files rejoin. In another
-    fifth, data directories are emptied, replaced by old copies, or cloned.
+    an operator adds, promotes and removes members. In a fifth, members with damaged files rejoin.
+    In another fifth, data directories are emptied, replaced by old copies, or cloned.
 
     The summary lists how often each fault occurred and how often each invariant was checked. Each
     violation comes with the command that repeats it. Ctrl-C stops early and prints the summary.

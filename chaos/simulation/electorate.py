@@ -9,7 +9,8 @@ too: it has forgotten the promises that were made after the copy.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 
 from chaos.simulation.stable_log import StableLog
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
@@ -154,6 +155,15 @@ class Electorate:
             self.history.append(decode_membership(payload[1:]))
             self._decided[self.committed.voters()] = None
             self._names(self.committed, index)
+
+    def promotions(self) -> int:
+        """Returns how many committed changes have let a non-voter join the voters."""
+        return sum(
+            replace(member, standing=Standing.NON_VOTER) in before.members
+            for before, after in pairwise(self.history)
+            for member in after.members
+            if member.standing is Standing.JOINING
+        )
 
     def possible(self, last_committed: int) -> Iterator[Membership]:
         """Yields the committed membership and every written one that could still be committed."""

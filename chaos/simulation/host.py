@@ -458,7 +458,7 @@ class Host:
         replica.apply_entry = apply_and_report  # type: ignore[method-assign]
 
     def _intercept_reads(self, engine: RaftReplicator[StateMachine, Command, Applied]) -> None:
-        """Checks the term of every read index that another member sends."""
+        """Shows every read index to the judge, with its term if another member sent it."""
         confirmed = engine.read_confirmed
 
         def check_and_confirm(read_id: int, index: int) -> None:
@@ -469,9 +469,20 @@ class Host:
                     term == self.running.raft.term,
                     f"{self.name} accepts a read index of the earlier term {term}",
                 )
+            self._env.judge.read_index(self.record, read_id, index)
             confirmed(read_id, index)
 
         engine.read_confirmed = check_and_confirm  # type: ignore[method-assign]
+
+    def _intercept_read_requests(self, raft: Any) -> None:
+        request_read = raft.request_read
+
+        def report_and_request(read_id: int) -> bool:
+            self._report_commits()
+            self._env.judge.read_begins(self.record, read_id)
+            return bool(request_read(read_id))
+
+        raft.request_read = report_and_request
 
     def _check_version(self, machine: StateMachine, batch: Sequence[Applied] = ()) -> None:
         if known := self.old_version:
@@ -507,6 +518,7 @@ class Host:
         env, log = self._env, process.raft.log
         env.judge.founded(self.record, log.membership)
         self._intercept_restores(process.engine)
+        self._intercept_read_requests(process.raft)
         if self.old_version:
             _without_comparisons(process)
         term, voted_for, base = log.term, log.voted_for, log.base_index

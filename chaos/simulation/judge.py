@@ -99,6 +99,8 @@ class Judge:
     _results: dict[bytes, Applied] = field(default_factory=dict)
     _commands: dict[bytes, None] = field(default_factory=dict)
     """The ids of the committed commands."""
+    _reads: dict[tuple[str, int], int] = field(default_factory=dict)
+    """`last_committed` when a node asked for a read index, by the node's name and the read id."""
 
     def report(self, invariant: str, what: str) -> None:
         """Records a violation."""
@@ -123,6 +125,7 @@ class Judge:
             known.clear()
         self._results.clear()
         self._commands.clear()
+        self._reads.clear()
         self.electorate = Electorate(self.electorate.founders)
 
     def recovers(self, entries: Sequence[LogEntry], last: int, membership: Membership) -> None:
@@ -432,6 +435,23 @@ class Judge:
                     or self.electorate.was_held(name, index, of_term, term=term),
                     f"{node.name} counts {name} for entry {index} of term {of_term}",
                 )
+
+    # Read indexes
+
+    def read_begins(self, node: NodeRecord, read_id: int) -> None:
+        """Records that a node asks for a read index."""
+        self._reads[node.name, read_id] = self.last_committed
+
+    def read_index(self, node: NodeRecord, read_id: int, index: int) -> None:
+        """Checks a read index, even if no client could notice that it is too low."""
+        committed = self._reads.get((node.name, read_id), 0)
+        self.check(
+            "a read index covers every earlier commit",
+            index >= committed,
+            f"{node.name} gets the read index {index}, but a member had committed entry"
+            f" {committed} before the read began",
+            meaningful=committed > 1,
+        )
 
     # States
 

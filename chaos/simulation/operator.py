@@ -38,6 +38,10 @@ LOOK_S = 0.5
 """Pause between two attempts, as in the command line."""
 JUDGED_AFTER_S = 0.001
 """Delay before a change is checked. The judge may see the commit only after the leader's answer."""
+NON_VOTERS_SHARE = 0.3
+"""Probability that the operator adds a machine as a non-voter."""
+PROMOTIONS_SHARE = 0.4
+"""Probability that a change gives a vote to a non-voter, if the cluster has one."""
 RECOVERS_SHARE = 0.5
 """Probability that the operator recovers a cluster whose majority was emptied."""
 ORDER_MARGIN = 1.2
@@ -101,9 +105,12 @@ class Operator:
 
     def _draw_change(self) -> MembershipChange | None:
         rng, membership = self._rng, self._judge.electorate.committed
+        non_voters = [one for one in membership.members if one.standing is Standing.NON_VOTER]
+        if non_voters and rng.random() < PROMOTIONS_SHARE:
+            return AddMember(replace(rng.choice(non_voters), standing=Standing.JOINING))
         outside = [host for host in self._hosts if membership.find(host.name) is None]
         if outside and rng.random() < 0.55:
-            standing = Standing.NON_VOTER if rng.random() < 0.15 else Standing.JOINING
+            standing = Standing.NON_VOTER if rng.random() < NON_VOTERS_SHARE else Standing.JOINING
             return AddMember(replace(rng.choice(outside).config, standing=standing))
         host = self._choose_removal(membership)
         if host is None or not self.keeps_majority(without=host.name, removed=True):
@@ -379,5 +386,6 @@ class Operator:
 
 def _is_made(change: MembershipChange, membership: Membership) -> bool:
     if isinstance(change, AddMember):
-        return membership.find(change.member.name) is not None
+        member = membership.find(change.member.name)
+        return member is not None and member.standing in (change.member.standing, Standing.VOTER)
     return membership.find(change.name) is None

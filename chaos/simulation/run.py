@@ -13,8 +13,9 @@ from chaos.simulation.judge import Tally
 from chaos.simulation.workload import Outcomes
 from chaos.simulation.world import Report, World
 
-SIZES = (3, 5, 7)
-"""Cluster sizes for consecutive seeds, unless a size is given."""
+SIZES = (3, 5, 3, 7, 3)
+"""Cluster sizes for consecutive seeds, unless a size is given. Most clusters have three voters,
+because followers commit by themselves only among two or three."""
 FAILURES_SHOWN_MAX = 20
 
 

@@ -410,6 +410,7 @@ class World:
                 "waits released": self.waiters.released,
                 "waits timed out": self.waiters.timed_out,
                 "group streams": self.watchers.streams,
+                "promoted non-voters": self.judge.electorate.promotions(),
                 "upgraded members": self.versions.upgrades,
                 "commands under version 3": self.versions.new_commands,
                 "commands with several registrations": self.versions.many_commands,

@@ -34,7 +34,7 @@ class Outage:
 
     def __init__(self, node, refuses=lambda _field, _request: True, error=NoLeader):
         self.refuses, self.refusals, self.taken = refuses, 0, []
-        self.requests = []
+        self.requests, self.branches = [], 0
         answer = node._answer_write
 
         def answer_or_refuse(field, request):
@@ -43,6 +43,7 @@ class Outage:
                 raise error("not now")
             self.taken.append(field)
             self.requests.append(getattr(request, "request_id", ""))
+            self.branches += len(getattr(request, "branches", [request]))
             return answer(field, request)
 
         node._answer_write = answer_or_refuse
@@ -249,6 +250,21 @@ async def test_calls_that_fail_together_are_not_retried_together(node, brisk, mo
     await outage.end(client)
     await close(client)
     assert (refusals < 210, len(outage.taken)) == (True, 200)
+
+
+async def test_calls_that_fail_together_keep_all_their_branches(node, brisk, monkeypatch):
+    monkeypatch.setattr(window, "PAUSE_S_MAX", 0.005)
+    client, outage = Client(node.address, retry=replace(brisk, attempt_s_max=60)), Outage(node)
+    tracker = WriteTracker(client, "posts", regions=["eu"])
+    background.thread.call_soon((written := threading.Event()).wait, 30)
+    for _ in range(50):
+        with client.request(), tracker.track(bool), tracker.track(bool), tracker.track(bool):
+            pass
+    written.set()
+    await outage.lasts(60)
+    await outage.end(client)
+    await close(client)
+    assert outage.branches == 150
 
 
 async def test_callers_that_wait_come_before_the_backlog(node, client, monkeypatch):

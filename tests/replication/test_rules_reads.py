@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from bench_members import add, cluster
 
 from chaos.benches.raft_bench import Letter, RaftBench
 from rendezvous_raft.replication.raft.rules.progress import Mode
 from rendezvous_raft.replication.raft.rules.raft import PROBE_TIMEOUT_HEARTBEATS
-from rendezvous_raft.types import NodeName
+from rendezvous_raft.types import NodeName, Standing
 
 B, C = NodeName("b"), NodeName("c")
 
@@ -338,3 +339,34 @@ def test_a_read_covers_what_a_follower_committed_before_its_disk_filled_up():
         bench.take()
     assert bench["a"].reads[1] >= bench["b"].raft.commit_index
     assert bench["a"].reads[2] == bench["b"].raft.commit_index < bench["a"].log.last_index()
+
+
+def test_a_deposed_leader_gives_a_non_voter_no_read_index():
+    bench = cluster("a", "b", "c")
+    add(bench, "d", Standing.NON_VOTER)
+    bench.begin_anew("d", 4)
+    bench.live(1.0)
+    for one in "ad":
+        for other in "bc":
+            bench.cut_between(one, other)
+    bench.elect("b")
+    assert bench["d"].raft.request_read(1)
+    bench.settle()
+    assert bench["a"].raft.is_leader
+    assert not bench["d"].reads
+
+
+def test_a_read_covers_what_was_announced_on_an_earlier_connection():
+    bench = cluster("a", "b", "c")
+    bench.cut("c")
+    bench.propose("a", b"x")
+    for letter in bench.on_the_way(receiver="b"):
+        bench.deliver(letter)
+    assert bench["b"].raft.commit_index > bench["a"].raft.commit_index
+    bench.cut("b")
+    bench["c"].store.read_only = "full"
+    bench.heal()
+    bench.cut("b")
+    bench["a"].raft.request_read(1)
+    bench.settle()
+    assert bench["a"].reads == {1: bench["b"].raft.commit_index}

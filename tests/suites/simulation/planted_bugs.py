@@ -16,7 +16,6 @@ import pytest
 
 from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.profile import Profile, draw_profile
-from chaos.simulation.run import SIZES
 from chaos.simulation.world import World
 from rendezvous_raft import errors
 from rendezvous_raft.core.model import Branch
@@ -310,8 +309,8 @@ Kind = Callable[[int], World]
 
 
 def drawn(seed: int) -> World:
-    """Returns a simulation like those of `scripts/simulate`."""
-    return World(seed, nodes=SIZES[seed % len(SIZES)])
+    """Returns a simulation like those of `scripts/simulate`, with each size equally often."""
+    return World(seed, nodes=(3, 5, 7)[seed % 3])
 
 
 def hostile(seed: int) -> World:

@@ -9,6 +9,7 @@ from by_hand import cluster, followers, isolate, reconnect, write
 from membership_bugs import changes_come_before_the_term_has_begun
 
 from chaos.simulation.host import Host
+from chaos.simulation.profile import Profile
 from chaos.simulation.world import World
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.protocol.limits import RaftTimers
@@ -286,3 +287,13 @@ def test_a_stalled_disk_keeps_only_its_own_member_from_being_ready():
         world.advance(6.0)
         assert readiness(restarted) == readiness(world.leader()) == "ok"
         assert readiness(slow) == "the disk of this node hangs, or is too slow"
+
+
+@pytest.mark.slow
+def test_the_operator_promotes_non_voters() -> None:
+    profile = Profile(
+        spares=2, duration_s=20.0, faults=("change_members",), fault_interval_s=0.2, clients=1
+    )
+    report = World(0, profile=profile).run()
+    assert not report.violations
+    assert report.counts["promoted non-voters"] >= 3

@@ -39,6 +39,7 @@ def check_that_much_was_checked(summary: Summary) -> None:
         name
         for name in (
             "a majority stores an entry before it is committed",
+            "a read index covers every earlier commit",
             "acknowledgements are correct",
             "committed entries never change",
             "entries are durable before they are acknowledged",
@@ -72,9 +73,9 @@ def test_nothing_that_must_hold_breaks_for_other_seeds(number: int, seed: int) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [1181, 1433, 1647])
-def test_a_member_that_is_added_again_follows_a_leader_that_its_log_does_not_name(number):
-    (seed,) = seeds_from(number, 1, None, DURATION_S)
+@pytest.mark.parametrize(("number", "nodes"), [(1181, 7), (1433, 7), (1647, 3)])
+def test_a_member_that_is_added_again_follows_a_leader_that_its_log_does_not_name(number, nodes):
+    (seed,) = seeds_from(number, 1, nodes, DURATION_S)
     summary = Summary()
     summary.add(*run_seed(seed))
     assert not summary.failures
@@ -105,6 +106,12 @@ def _hashes(seeds: list[Seed], hash_seed: str) -> str:
         capture_output=True,
         text=True,
     ).stdout
+
+
+def test_most_clusters_begin_with_three_voters() -> None:
+    sizes = [seed.nodes for seed in seeds_from(0, 100, None, DURATION_S)]
+    assert sizes.count(3) > 50
+    assert set(sizes) == {3, 5, 7}
 
 
 def test_other_seeds_take_other_courses() -> None:
