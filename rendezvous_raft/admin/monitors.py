@@ -31,7 +31,7 @@ from rendezvous_raft.settings.urls import hide_passwords
 _T = TypeVar("_T")
 _HEAD = """\
 # What the monitors watch. This file has the passwords of its URLs: keep it out of version control.
-# Only `rendezvous doctor` uses primary_url. Monitors need no more than the right to read markers.
+# Only `rendezvous doctor` uses primary_url. Monitors need only the privilege to read markers.
 
 """
 

@@ -34,16 +34,16 @@ _HEAD = """\
 
 # true: the application needs no node and no monitor. false: it also uses a cluster.
 standalone = {standalone}
-# With a cluster, a service or region that no monitor has announced is an error.
+# With a cluster, a service or region that no monitor has ever watched is an error.
 strict_names = true
-# Scripts, commands and threads see their own writes too, and pass them on to what they start.
+# Scripts, commands and threads read their own writes too, and so does the work that they start.
 outside_requests = true
 
 [[receive]]
-# Each call without a context starts a request. Turn this off, and the cookie too, behind another
-# service.
+# Tracks an incoming call as a new request if it has no context (the header that lists a request's
+# writes). Turn this and the cookie off if only your other services call this one.
 start_requests = true
-# Ignores the context of a call from a public IP address, because a false one occupies a worker.
+# Ignores contexts from public IP addresses, because a forged context can keep a worker waiting.
 # Set "anybody" if your services call each other from such addresses, or pass on X-Forwarded-For.
 contexts_from = "private"
 # With the cookie, a browser sees its writes on the next pages, such as after a redirect.
@@ -51,10 +51,10 @@ cookie = true
 # Signs the cookie, and must be the same on all servers. It protects no data: it only keeps
 # strangers from making their own requests wait. RENDEZVOUS_COOKIE_SECRET overrides it.
 cookie_fallback_secret = "{secret}"
-# For how many seconds the cookie names a write. It should exceed the longest lag of a replica.
+# How many seconds the cookie remembers a write. This should exceed your longest replication lag.
 cookie_max_age = 600
-# A web request never fails for lack of evidence: it reads what is there, and that is counted.
-# With "raise", it follows on_timeout of its datastore.
+# Web requests fail open: a read that times out may return stale data, and increments
+# rendezvous_reads_without_evidence_total. With "raise", the datastore's on_timeout applies.
 on_timeout = "proceed"
 
 [[propagate]]
@@ -76,16 +76,16 @@ service = {service}
 regions = {regions}
 # The primary and all replicas, as the application addresses them.
 servers = {servers}
-# If a replica lacks a write of the request, read the primary where the application has a connection
-# to it. With "wait", the read always waits for the replica.
+# If the replica lags behind the request's writes, fall back to the primary, provided that the
+# application has a connection to it. With "wait", the read always waits for the replica.
 when_late = "primary"
 # How many seconds to wait for the replica first. Raise it in a region far from the primary.
 primary_after = 0
 # How many seconds all reads of one request may wait together.
 timeout = 5
-# After that, a read goes ahead, on the primary where possible, and is counted. With "raise", a task
-# or a message fails instead: choose that if your queue repeats it. Web requests also follow
-# on_timeout in [[receive]].
+# After the timeout, fail open: read the primary if possible, and risk stale data. That increments
+# rendezvous_reads_without_evidence_total. With "raise", a task or a message fails instead: choose
+# that if your queue retries it. Web requests fail only if [[receive]] also says "raise".
 on_timeout = "proceed"
 """
 _FRESH = """\
@@ -95,12 +95,12 @@ _FRESH = """\
 fresh = true
 """
 _PRIMARY = """\
-# Where checkpoints go if a process, such as a command, connects only to a replica.
+# Fresh reads need a barrier write on the primary. Processes that only use a replica send it here.
 primary = {primary}
 """
 _PAIRS = """\
-# Each primary with a replica that has received its marker. Where the servers hide their
-# replication, late reads move by this list. Remove a pair when its replica stops following.
+# Primaries and their verified replicas. Primary fallback uses this list if the servers hide
+# their replication topology. Remove a pair when the replica stops following that primary.
 pairs = {pairs}
 """
 _WITHOUT_COOKIES = (

@@ -63,13 +63,13 @@ COMMANDS = (
         "run",
         "rendezvous_raft.cli.run:Run",
         _PROTECT,
-        "Run an application whose writes are tracked, and whose reads wait.",
+        "Run a Python application with read-your-writes consistency.",
     ),
     LazyCommand(
         "doctor",
         "rendezvous_raft.cli.doctor:Doctor",
         _PROTECT,
-        "Try the path of a write, and name what is missing.",
+        "Test the set-up from write to read, and report what is missing.",
     ),
     LazyCommand(
         "demo",
@@ -141,7 +141,7 @@ COMMANDS = (
         "scale",
         "rendezvous_raft.cli.scale:scale",
         _OPERATE,
-        "Compare the load with the ceilings, and add and retire shards.",
+        "Compare the load with the capacity, and add and retire shards.",
     ),
     LazyCommand(
         "cert",
@@ -338,8 +338,9 @@ the variable over a settings file.
 def app(ctx: click.Context) -> None:
     """A metadata store, replicated with Raft across regions, that prevents stale reads.
 
-    Each request remembers its writes, and its reads wait until these writes have reached the
-    replica. That needs no server. A cluster adds the writes that a request cannot name itself.
+    Rendezvous gives you read-your-writes consistency across services: it tracks each request's
+    writes, and makes readers wait until their replica has them. Standalone mode needs no server.
+    A cluster also tracks the writes of parallel services, and writes to S3 and DynamoDB.
     """
     if not isinstance(ctx.obj, Session):
         ctx.obj = Session()

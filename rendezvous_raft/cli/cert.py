@@ -53,7 +53,7 @@ CREATE_EPILOG = examples(
     "rendezvous cert create --member ap-1=10.0.3.10           # one more member",
     "rendezvous cert create --member eu-1=10.0.1.10 --force   # renew",
     more="A running node uses renewed files for its next connections, without a restart. To use"
-    " separate authorities for members and clients, create them in two directories.",
+    " separate CAs for members and clients, create them in two directories.",
 )
 
 
@@ -63,13 +63,13 @@ CREATE_EPILOG = examples(
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("certs"),
     show_default=True,
-    help="Directory of the authority and all certificates. It is created if it does not exist.",
+    help="Directory of the CA and all certificates. It is created if it does not exist.",
 )
 @click.option(
     "--cluster-id",
     metavar="ID",
     help="Cluster that the certificates are valid for: its setting `cluster_id`."
-    f"  [default: that of the authority, {DEFAULT_CLUSTER_ID!r} for a new one]",
+    f"  [default: that of the CA, {DEFAULT_CLUSTER_ID!r} for a new one]",
 )
 @click.option(
     "--member",
@@ -123,7 +123,7 @@ CREATE_EPILOG = examples(
 @click.option(
     "--force",
     is_flag=True,
-    help="Replace existing certificates of these names. The authority is never replaced.",
+    help="Replace existing certificates of these names. The CA is never replaced.",
 )
 @output_options
 @click.pass_context
@@ -142,9 +142,9 @@ def create(
     days: int,
     force: bool,
 ) -> None:
-    """Create certificates, and an authority that signs them.
+    """Create certificates, and a certificate authority (CA) that signs them.
 
-    The first run creates the authority in --out; later runs use it. Anyone who has its key,
+    The first run creates the CA in --out; later runs use it. Anyone who has its key,
     ca-key.pem, can join the cluster, so do not copy that file to the nodes.
 
     The command also prints the settings and variables that use the new files.
@@ -384,12 +384,12 @@ REVOKE_EPILOG = examples(
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Directory of the authority.  [default: that of the first file if it has one, or certs]",
+    help="Directory of the CA.  [default: the first file's directory if it has a CA, or certs]",
 )
 @click.option(
     "--crl",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Also write the list to this file, and keep the lists of other authorities in it.",
+    help="Also write the list to this file, and keep the lists of other CAs in it.",
 )
 @output_options
 @click.pass_context
@@ -404,7 +404,7 @@ def revoke(
 ) -> None:
     """Revoke the certificates in FILES.
 
-    The command adds them to ca.crl, the revocation list in the directory of the authority.
+    The command adds them to ca.crl, the revocation list in the CA's directory.
     """
     session = session_of(ctx)
     from rendezvous_raft.admin import revocation  # noqa: PLC0415 - `cryptography` is optional

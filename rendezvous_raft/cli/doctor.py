@@ -20,11 +20,11 @@ from rendezvous_raft.settings.datastores import MONITOR_FILE
 
 @dataclass(frozen=True)
 class Doctor(Command):
-    """Send a marker along the path of a write, and name what is missing.
+    """Test the set-up from write to read, and report what is missing.
 
-    Standalone rules name no servers, so give the URLs of the primary and its replicas, with the
-    user of the application. The command checks the rules, the table and the rights. With each
-    installed driver, it then runs an instrumented write, a read, a fresh read and a late read.
+    In standalone mode, give the URLs of the primary and its replicas, with the application's
+    database user. The command checks the rules, the marker table and the user's privileges. With
+    each installed driver, it then tests a write, a read, a fresh read, and primary fallback.
 
     With a cluster, the URLs default to those in the monitors' settings. For each service, the
     command also registers a branch, writes its marker on the primary, finds the marker on every

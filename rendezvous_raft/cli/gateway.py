@@ -51,9 +51,9 @@ EPILOG = examples(
 @setting_option("--grpc-tls-cert", type=_FILE, help="Certificate with the role `gateway`.")
 @setting_option("--grpc-tls-key", type=_FILE, help="Private key of that certificate.")
 @setting_option(
-    "--grpc-tls-client-ca", type=_FILE, help="Authorities that sign for clients and for nodes."
+    "--grpc-tls-client-ca", type=_FILE, help="CAs that sign client and node certificates."
 )
-@setting_option("--grpc-tls-crl", type=_FILE, help="Revocation lists of those authorities.")
+@setting_option("--grpc-tls-crl", type=_FILE, help="Revocation lists of those CAs.")
 @setting_option(
     "--batch-delay-s", metavar="SECONDS", help="Under load, how long a call may wait for its batch."
 )

@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 
 @click.group()
 def monitor() -> None:
-    """Run a monitor, which closes branches when their data is visible, or look for it once."""
+    """Run or troubleshoot a monitor, which closes branches when their data is visible."""
 
 
 monitor.add_command(schema)
@@ -162,7 +162,7 @@ PROBE_EPILOG = examples(
 @click.argument("branch_id", metavar="BRANCH_ID")
 @click.pass_context
 def probe(ctx: click.Context, /, *, branch_id: str, config: Path | None, **flags: object) -> None:
-    """Look once for the data of a branch, as a monitor with these settings does.
+    """Check which replicas have a branch's data, using a monitor's settings.
 
     The command prints for each endpoint whether the branch is visible there. It does not close the
     branch. For DynamoDB, it asks the nodes which item the branch has written. For other datastores,

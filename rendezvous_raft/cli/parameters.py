@@ -47,7 +47,7 @@ CONNECTION_OPTIONS = _shared(
         f"Nodes to connect to, nearest first.  [default: {DEFAULT_ENDPOINTS}]",
         "HOST:PORT,…",
     ),
-    Parameter("--tls-ca", "Connect with TLS and trust these authorities (PEM).", "FILE"),
+    Parameter("--tls-ca", "Connect with TLS and trust these CAs (PEM).", "FILE"),
     Parameter("--tls-cert", "Client certificate (PEM). Needs --tls-key.", "FILE"),
     Parameter("--tls-key", "Private key of the client certificate (PEM).", "FILE"),
 )

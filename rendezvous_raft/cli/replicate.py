@@ -46,7 +46,7 @@ EPILOG = examples(
     "rendezvous replicate --dev 3 -- gunicorn --bind 127.0.0.1:{port} shop:app",
     "rendezvous replicate --config replica.toml -- python app.py",
     "rendezvous replicate --config replica.toml --skip 17",
-    more="docs/replicate.md says what the application must be.",
+    more="docs/replicate.md lists the requirements for the application.",
 )
 
 
@@ -116,8 +116,8 @@ EPILOG = examples(
 @setting_option(
     "--app-index-path",
     metavar="PATH",
-    help="Where the application tells the last Rendezvous-Index that it has executed. It then keeps"
-    " its files, and resumes there.",
+    help="URL path at which the application returns the last Rendezvous-Index that it has executed."
+    " The application then keeps its files across restarts.",
 )
 @setting_option("--app-timeout-s", metavar="SECONDS", help="Time for the application to answer.")
 @setting_option(
@@ -137,7 +137,7 @@ EPILOG = examples(
 @setting_option(
     "--unchecked-paths",
     metavar="PATH,…",
-    help="Beginnings of the paths whose answers may differ between replicas.",
+    help="Path prefixes whose responses may differ between replicas.",
 )
 @setting_option(
     "--on-difference",

@@ -23,12 +23,12 @@ STARTUP = "rendezvous_raft.instrument.startup.sitecustomize"
 
 @dataclass(frozen=True)
 class Run(Command):
-    """Run an application that needs no code for its writes and reads.
+    """Run a Python application with read-your-writes consistency.
 
-    Within a request, a write to data of the rules gets a marker, and a read of such data uses a
-    replica only when the writes of the request are visible there. The requests come from other
-    services, whose calls and messages carry them, or start here: see `start_requests` in
-    docs/instrumentation.md. With `standalone = true` in the rules, no node is needed.
+    The application needs no code changes. For the databases in the rules file, a read waits until
+    the replica has the request's writes, or falls back to the primary. This includes writes of the
+    services that called this one. With `standalone = true` in the rules file, no cluster is needed.
+    docs/instrumentation.md describes the rules.
     """
 
     epilog = examples(

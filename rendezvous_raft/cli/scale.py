@@ -45,7 +45,7 @@ _Decorator = Callable[[Any], Any]
 
 @click.group()
 def scale() -> None:
-    """Compare the load with the ceilings, and add and retire shards."""
+    """Compare the load with the capacity, and add and retire shards."""
 
 
 def _parsed(parse: Callable[[Any], object]) -> Callable[..., object]:
@@ -103,7 +103,7 @@ def _duration(name: str, default: str, text: str) -> _Decorator:
 def _load_options(command: Any) -> Any:
     for option in (
         _duration("--window", "1m", "Average the load over this time: four scrapes or more."),
-        _share("--target", 0.6, 1, "Share of its ceiling that each instance should use."),
+        _share("--target", 0.6, 1, "Target load of an instance, relative to its capacity."),
         click.option(
             "--ceilings",
             type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -181,7 +181,7 @@ RUN_EPILOG = examples(
     metavar="COMMAND",
     callback=_parsed(_program),
     help="Runs shards on a platform. `COMMAND start NAME` prints the endpoints of a new shard as"
-    " its last line. `COMMAND stop NAME` removes a retired one. Both may be repeated.",
+    " its last line. `COMMAND stop NAME` removes a retired one. Both must be idempotent.",
 )
 @click.option(
     "--local",
@@ -196,7 +196,7 @@ RUN_EPILOG = examples(
 @_duration("--cool-down", "2m", "Pause after each step.")
 @_duration("--shrink-after", "15m", "Retire a shard when it has been spare for so long.")
 @_duration("--drain", "5m", "Time for a shard's requests to end before it hands over the rest.")
-@_duration("--interval", "15s", "Time between two looks at the load.")
+@_duration("--interval", "15s", "How often to check the load.")
 @click.option(
     "--http-address",
     metavar="HOST:PORT",

@@ -65,7 +65,7 @@ def list_shards(ctx: click.Context, /, *, with_retired: bool, timeout: float) ->
     default=60.0,
     help="How long to wait until the monitors have subscribed.  [default: 60s]",
 )
-@click.option("--force", is_flag=True, help="Accept a shard that a restored home does not know.")
+@click.option("--force", is_flag=True, help="Accept a shard missing from a restored shard map.")
 @_timeout_option
 @shared_options
 @click.pass_context
@@ -110,7 +110,7 @@ def drain(ctx: click.Context, /, *, name: str, timeout: float) -> None:
 
 @shard.command(epilog=examples("rendezvous shard remove s2"))
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Give the shard up if it does not answer.")
+@click.option("--force", is_flag=True, help="Remove an unreachable shard, and lose its requests.")
 @click.option("--yes", is_flag=True, help="Do not ask for a confirmation of --force.")
 @_timeout_option
 @shared_options

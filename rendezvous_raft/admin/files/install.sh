@@ -7,7 +7,7 @@ set -euo pipefail
 VALUES
 work=$(cd "$(dirname "$0")" && pwd)
 
-# `rendezvous cert revoke` changes only the authority's list. An older copy would undo a revocation.
+# `rendezvous cert revoke` changes only the CA's own list. An older copy would undo a revocation.
 if [ -e "$work/../certs/ca.crl" ] && [ -e "$work/../certs/ca-key.pem" ] &&
   [ "$(<"$work/../certs/ca.pem")" = "$(<"$work/ca.pem")" ]; then
   cp "$work/../certs/ca.crl" "$work/ca.crl"

@@ -43,7 +43,7 @@ A writer in one region writes posts to a geo-replicated datastore and notifies a
 region. The notification is faster than the replication, so the reader does not find the post. The
 demo does this twice: first without Rendezvous, then with it. In the second run, each reader first
 waits on the Rendezvous node of its own region until the post has arrived. A few seconds of
-light load come before it, so that it shows a cluster that has settled.
+light load warm up the cluster first.
 
 Half-way through the second run, the demo kills the leader's process with SIGKILL. The other nodes
 elect a new leader, while the writer keeps posting. The demo then asks those nodes for the
