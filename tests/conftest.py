@@ -55,7 +55,9 @@ def pytest_configure(config: pytest.Config) -> None:
     from rendezvous_raft.server import descriptors
 
     # The totals of one test would appear a minute later, in the log of another.
-    pytest.MonkeyPatch().setattr(evidence._totals, "note_change", lambda: None)
+    for totals in vars(evidence).values():
+        if hasattr(totals, "note_change"):
+            pytest.MonkeyPatch().setattr(totals, "note_change", lambda *_: None)
     descriptors.set_limit()  # Nodes run in this process, and macOS allows only 256 by default.
     # Hypothesis looks for the owner of its random generator with `gc.get_referrers`. On Python
     # 3.14, `gc.freeze()` in `pytest_collection_finish` hides that owner, and the warning is false.

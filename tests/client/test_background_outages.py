@@ -150,6 +150,20 @@ class Body:
     """An object of the application."""
 
 
+def lane_of(client):
+    (lane,) = [one for one, owner in background.backlogs.copy().items() if owner is client]
+    return lane
+
+
+@pytest.fixture
+def room(monkeypatch):
+    """Counts only the memory that the queues take in this test."""
+    room = holdings.Room()
+    for module in (batches, reports):
+        monkeypatch.setattr(module, "room", room)
+    return room
+
+
 async def pause_lane(node, client, monkeypatch):
     """Begins an outage. Returns it and the lane, which stays paused until `probe_at`."""
     monkeypatch.setattr(window, "PAUSE_S_MIN", 3_600)
@@ -159,14 +173,14 @@ async def pause_lane(node, client, monkeypatch):
     outage = Outage(node)
     write(client, 1, lambda _: "first")
     await until(lambda: outage.refusals)
-    (lane,) = background._backlogs_of(client)
+    lane = lane_of(client)
     await until(lambda: lane.window.opens_s > 0)
     outage.refuses = lambda *_: False
     return outage, lane
 
 
 @pytest.mark.parametrize("refused", ["register_branch", "close_branches"])
-async def test_a_queue_keeps_nothing_of_a_request(node, client, refused):
+async def test_a_queue_keeps_nothing_of_a_request(node, client, room, refused):
     outage, alive = Outage(node, lambda field, _: field == refused), weakref.WeakSet()
     tracker = WriteTracker(client, "posts", regions=["eu"])
 
@@ -182,8 +196,7 @@ async def test_a_queue_keeps_nothing_of_a_request(node, client, refused):
     await until(lambda: gc.collect() >= 0 and not alive)
     await outage.end(client)
     assert sorted(outage.taken) == ["close_branches"] * 5 + ["register_branch"] * 5
-    queues = vars(registrar._queues[client]).values()
-    assert not any(one in holdings.room._by_queue for one in queues)
+    assert room.taken_bytes == 0
 
 
 async def test_a_request_learns_of_a_registration_whose_zone_has_ended(node, client, monkeypatch):
@@ -243,7 +256,7 @@ async def test_calls_that_fail_together_are_not_retried_together(node, brisk, mo
     write(client, 200)
     written.set()
     await outage.lasts(200)
-    (lane,) = background._backlogs_of(client)
+    lane = lane_of(client)
     await until(lambda: lane.count == 200)
     refusals, outage.refuses = outage.refusals, lambda *_: False
     lane.probe_at(0.0)
@@ -283,38 +296,40 @@ async def test_callers_that_wait_come_before_the_backlog(node, client, monkeypat
     assert outage.requests == ["confirmed", "reading", "recent", "first"]
 
 
-async def test_reports_wait_for_the_end_of_an_outage_without_threads(client):
-    is_back, workers = False, []
+async def test_reports_wait_for_the_end_of_an_outage_without_threads(client, room, monkeypatch):
+    monkeypatch.setattr(reports, "THREAD_BYTES", holdings.BYTES_MAX // 10)
+    is_back, further_threads = False, []
 
     def work(_pause):
         if not is_back:
-            workers.append(reports._reports[client]._workers)
+            further_threads.append(room.taken_bytes // reports.THREAD_BYTES)
             raise NoLeader("not now")
 
     ends = [reports.report(client, 0, work)]
-    await until(lambda: len(workers) > 1)
+    await until(lambda: len(further_threads) > 1)
     ends += [reports.report(client, 0, work) for _ in range(50)]
-    await until(lambda: len(workers) > 10)
-    assert set(workers) == {1}
+    await until(lambda: len(further_threads) > 10)
     is_back = True
     await asyncio.gather(*map(asyncio.wrap_future, ends))
-    assert reports._reports[client] not in holdings.room._by_queue
+    assert set(further_threads) == {0}
+    await until(lambda: room.taken_bytes == 0)
 
 
 async def test_reports_without_room_for_threads_take_turns(client, monkeypatch):
     monkeypatch.setattr(reports, "THREAD_BYTES", holdings.BYTES_MAX)
-    workers = []
+    running, overlaps = threading.Lock(), []
 
     def wait_for_the_other(pause):
-        while not workers:
-            pause(0.001)
+        with running:
+            while not overlaps:
+                pause(0.001)
 
     def other(_pause):
-        workers.append(reports._reports[client]._workers)
+        overlaps.append(running.locked())
 
     ends = [reports.report(client, 0, work) for work in (wait_for_the_other, other)]
     await asyncio.gather(*map(asyncio.wrap_future, ends))
-    assert workers == [1]
+    assert overlaps == [False]
 
 
 def test_a_report_without_room_is_counted(monkeypatch):

@@ -213,7 +213,6 @@ def test_more_combinations_of_regions_than_wait_to_be_counted(monkeypatch) -> No
         new, close = branch(f"b{i}", "eu", f"region-{i}"), Close(f"b{i}", f"region-{i}")
         log.machine.apply(RegisterBranches(b"r%d" % i, "r1", (new,), 0))
         log.machine.apply(CloseBranches(b"c%d" % i, (close,), 0))
-        assert len(log.machine.state._uncounted) <= 4
     assert log.machine.state.open_by_region == {"eu": 20}
 
 

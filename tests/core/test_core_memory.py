@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from rendezvous_raft.core import memory, results
 from rendezvous_raft.core.memory import PAGE_IDS_MAX, ExpiredIds
 
@@ -42,7 +44,8 @@ def test_pages_are_short_and_make_an_equal_set() -> None:
 
 
 def test_an_id_is_not_found_across_two_hashes(monkeypatch) -> None:
-    monkeypatch.setattr(memory, "_hash_of", str.encode)
+    unhashed = SimpleNamespace(blake2b=lambda name, **_: SimpleNamespace(digest=lambda: name))
+    monkeypatch.setattr(memory, "hashlib", unhashed)
     (expired := ExpiredIds()).add(["..01234567", "..89abcdeX", "..XXXXXXXX"], 1)
     assert [name in expired for name in ("..12345678", "..XXXXXXXX")] == [False, True]
     assert expired.size_bytes == 90

@@ -11,6 +11,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
+from support.cookies import backup_name
 
 from rendezvous_raft import (
     InvalidArgument,
@@ -100,7 +101,7 @@ def test_a_page_without_evidence_is_served_and_counted(error, browser, rendezvou
 def test_a_damaged_foreign_or_old_cookie_is_ignored(browser, rendezvous_server, monkeypatch):
     browser.post("/")
     own = browser.get_cookie(cookie.NAME).value
-    backup = cookie._backup_name(EDGE["cookie_secret"])
+    backup = backup_name(EDGE["cookie_secret"])
     other = cookie.BrowserCookie(secret=own, timeout_s=1, max_age_s=60)
     foreign = SimpleCookie(other.extend("", RendezvousContext("r"), is_secure=False))
     for value in ("", ".", "ü.ü", own[1:], own[:-1], foreign[cookie.NAME].value, own):

@@ -17,6 +17,7 @@ import redis.asyncio
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from support.generated_rules import Costs, generated
+from support.process_state import forget
 from support.redis_markers import marked
 from support.redis_users import user_options
 from support.retained import assert_retries_keep_no_request
@@ -610,7 +611,7 @@ def test_a_read_is_counted_if_only_an_id_says_that_its_server_is_foreign(
     servers.primary.set(SHOP.prefix + counters.ORIGIN, "0123456789")
     servers.pause()
     servers.primary.flushall()
-    monkeypatch.setattr(redis_markers, "_nameless_origins", {})  # as in a new process
+    forget(redis_markers, dict)  # as in a new process
     login = dict.fromkeys(("username", "password"), "blind")
     primary, replica = connect(0, **login), connect(1, **login)
     costs = Costs(monkeypatch, caplog)

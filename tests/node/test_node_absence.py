@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from node_bench import branch, failure_of, scope, session, ulid
 
@@ -12,6 +14,7 @@ from rendezvous_raft.core.commands import (
     ActivateVersion,
     ExpireRequests,
     LookUpBranches,
+    RegisterRequest,
 )
 from rendezvous_raft.core.past import IdRange, Past
 from rendezvous_raft.node import absence, look_ups
@@ -106,15 +109,17 @@ async def test_the_fuller_the_state_the_sooner_open_requests_leave(bench, state,
     assert (len(state.requests), command is None) == (left, left == 20)
 
 
-async def test_a_wait_protects_its_request_one_pulse_before_the_expiry(bench, state):
-    limits, expiry = (
-        bench.limits,
-        Expiry(bench.engine, bench.limits, bench.clock, bench.ids, bench.node._waits),
-    )
-    await bench.blocked(bench.wait(required=("b",)))
-    for early_ms, kept in (1, []), (0, ["r1"]):
-        state.time_ms = limits.settled_ttl_ms - limits.pulse_elapsed_ms_max - early_ms
-        assert list(expiry._waited_for(state)) == kept
+@pytest.mark.parametrize(("early_ms", "kept"), [(1, ()), (0, ("r1",))])
+async def test_a_wait_protects_its_request_one_pulse_before_the_expiry(
+    bench, state, early_ms, kept
+):
+    limits, waits = bench.limits, SimpleNamespace(request_ids=lambda _count: ["r1"])
+    bench.elsewhere(RegisterRequest(b"2", "r2", 0))
+    state.time_ms = limits.pulse_elapsed_ms_max + early_ms
+    bench.opened(branch("b", "eu"))
+    state.time_ms = limits.settled_ttl_ms
+    await Expiry(bench.engine, limits, bench.clock, bench.ids, waits).run_once(bench.deadline_s)
+    assert [one.keep for one in bench.engine.proposed if isinstance(one, ExpireRequests)] == [kept]
 
 
 @pytest.mark.parametrize(

@@ -183,18 +183,13 @@ def test_every_limit_that_is_refused_by_stands_in_the_table() -> None:
         assert re.search(r"_(max|ms|default)$", name), name
 
 
-async def test_messages_take_turns_with_a_pause_that_follows_their_cost(bench, monkeypatch):
-    loop, pauses = asyncio.get_running_loop(), []
-    for turn in 1, 2:
-        with monkeypatch.context() as patch:
-            patch.setattr(loop, "call_later", lambda *pause: pauses.append(pause))
-            for _ in range(MESSAGES_PER_TURN_MAX):
-                await bench.node._admission.turn_for_message()
-            patch.setattr(loop, "time", (loop.time() + 2).__float__)
-            await settle()
-        assert [one[0] for one in pauses] == pytest.approx([6] * turn)
-        assert bench.node._admission._message_places.locked()
-        pauses[-1][1]()
+async def test_messages_take_turns_with_a_pause_that_follows_their_cost(bench):
+    await bench.node.turn_for_message()
+    for cost_s in 0.2, 0.1:
+        for _ in range(MESSAGES_PER_TURN_MAX - 1):
+            assert (await timed(bench.node.turn_for_message()))[1] == 0
+        spend(cost_s)
+        assert (await timed(bench.node.turn_for_message()))[1] == pytest.approx(3 * cost_s)
 
 
 async def test_a_single_message_gives_its_place_back_after_its_own_pause(bench):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from weakref import WeakSet
 
 import pytest
 from node_bench import R1, branch, close, failure_of, scope, timed
@@ -32,10 +33,11 @@ class MonitorOfPosts:
         return self.monitors(close.branch_id, close.region)
 
 
-async def guarded(bench, *branch_ids, region="eu", await_s=0):
+async def guarded(bench, *branch_ids, region="eu", await_s=0, note=id):
     closing = BranchClosing(
         tuple(close(one, region) for one in branch_ids), await_s, guard=MonitorOfPosts()
     )
+    note(closing.guard)
     result, revision = await bench.node.close_branches(closing, deadline_s=bench.deadline_s)
     return [one.value for one in result.outcomes], revision
 
@@ -77,14 +79,15 @@ async def test_only_an_allowed_close_releases_a_wait_early(bench, is_registered,
     bench.opened(*[branch(service, "eu", service=service)] * is_registered)
     wait = await bench.blocked(bench.wait(scope(region="eu"), required=(service,)))
     bench.engine.holding = True
-    call = bench.start(guarded(bench, service, await_s=5))
+    guards = WeakSet()
+    call = bench.start(guarded(bench, service, await_s=5, note=guards.add))
     await settle()
     bench.opened(branch(service, "eu", service=service))
     await settle()
     assert wait.done() == (service == "post")
     bench.engine.commit()
     await call
-    assert not bench.node._waits._early._guards
+    assert not guards, "the node has kept the guard of a call that is over"
 
 
 @pytest.mark.parametrize(("missing", "name"), [(0, "shop"), (1, "")])

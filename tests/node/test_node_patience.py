@@ -6,10 +6,19 @@ import pytest
 from node_bench import LOCAL, R1, branch, close, failure_of, scope, session, spend, timed
 
 from chaos.benches.virtual_time import advance, settle, turns
-from rendezvous_raft.core.commands import BATCHES_VERSION, BeginWait
+from rendezvous_raft.core.commands import BATCHES_VERSION, BeginWait, RegisterBranches
 from rendezvous_raft.node import conditions, parked_waits
 from rendezvous_raft.node.calls import BranchClosing, BranchRegistration, WaitQuery
 from rendezvous_raft.node.ports import HURRY_S
+
+
+async def evaluate_slowly(bench, cost_s):
+    """Answers a wait for another request, whose evaluation blocks the event loop for so long."""
+    bench.elsewhere(RegisterBranches(b"busy", "busy", (branch("busy", "eu"),), 0))
+    evaluate = conditions.Condition.evaluate
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(conditions.Condition, "evaluate", lambda *at: spend(cost_s) or evaluate(*at))
+        await bench.wait(scope(region="us"), request_id="busy")
 
 
 @pytest.mark.parametrize("arrival", ["", "catch_up", "catch_up_by_snapshot"])
@@ -89,18 +98,18 @@ async def test_a_busy_node_lists_open_branches_only_for_a_few_timeouts(
     bench.opened(*(branch(f"b{n}") for n in range(branches)))
     calls = [bench.start(bench.wait(timeout_s=1)) for _ in range(waits)]
     await settle()
-    bench.node._waits._pay(bench.clock.monotonic_s() - 1)
+    await evaluate_slowly(bench, 0.5)
     assert [(await call).open_branches for call in calls].count(()) == unlisted
 
 
 @pytest.mark.parametrize(
-    ("costs_s", "pause_s"), [([0.013], 0), ([0.014], 0.042), ([0.01, 0.01], 0.07)]
+    ("costs_s", "pause_s"), [([0.013], 0), ([0.014], 0.042), ([0.01, 0.01], 0.06)]
 )
 async def test_evaluations_take_a_quarter_of_the_time(bench, costs_s, pause_s):
     await advance(1)
     bench.opened(branch("b", "eu"))
     for cost_s in costs_s:
-        bench.node._waits._pay(bench.clock.monotonic_s() - cost_s)
+        await evaluate_slowly(bench, cost_s)
     assert (await timed(bench.wait(scope(region="us"))))[1] == pause_s
 
 
@@ -220,9 +229,9 @@ async def test_only_a_small_wait_is_answered_while_the_evaluations_pause(
         await bench.close_all(*(close(f"b{n}", "eu") for n in range(branches)))
     ids = tuple(f"x{n}" for n in range(required))
     bench.node.release([close(one, "eu") for one in ids])
-    bench.node._waits._pay(bench.clock.monotonic_s() - 1)
+    await evaluate_slowly(bench, 0.5)
     answer, took_s = await timed(bench.wait(scope(region="eu"), required=ids))
-    assert (answer.outcome.value, took_s) == ("immediate", 3 if takes_turn else 0)
+    assert (answer.outcome.value, took_s) == ("immediate", 1.5 if takes_turn else 0)
 
 
 @pytest.mark.parametrize(("is_open", "took_s"), [(False, 1), (True, 4)])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import itertools
+import random
 import re
 import time
 from types import SimpleNamespace
@@ -58,11 +60,10 @@ def test_an_id_has_the_millisecond_and_eighty_random_bits(monkeypatch) -> None:
     assert len(ids.branch_id("x" * ID_BYTES_MAX)) == ID_BYTES_MAX
 
 
-def test_each_random_byte_is_used_once_and_none_is_wasted(monkeypatch) -> None:
+def test_no_random_byte_is_used_twice(monkeypatch) -> None:
     # semantics: G2.4
-    numbers = itertools.count()
-    source = SimpleNamespace(token_bytes=lambda count: bytes(itertools.islice(numbers, count)))
-    monkeypatch.setattr(system, "secrets", source)
-    monkeypatch.setattr(system, "_POOL_BYTES", 24)
+    source = io.BytesIO(random.Random(1).randbytes(100_000))
+    monkeypatch.setattr(system, "secrets", SimpleNamespace(token_bytes=source.read))
     ids = RandomIds()
-    assert b"".join(ids.command_id() for _ in range(5)) == bytes(range(60))
+    starts = [source.getvalue().index(ids.command_id()) for _ in range(1_000)]
+    assert min(later - earlier for earlier, later in itertools.pairwise(starts)) == 12

@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 
 import pytest
+from support.cookies import backup_name
 
 from rendezvous_raft.context import RendezvousContext, Session
 from rendezvous_raft.instrument.arrivals import Arrivals
@@ -16,7 +17,7 @@ from rendezvous_raft.protocol.ids import IdFactory
 
 COOKIE = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=600)
 NEIGHBOUR = cookie.BrowserCookie(secret="n" * 16, timeout_s=1, max_age_s=600)
-BACKUP = cookie._backup_name(COOKIE.secret)
+BACKUP = backup_name(COOKIE.secret)
 
 
 def header_of(jar):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from chaos.benches.raft_bench import RaftBench
+from chaos.benches.raft_bench import IDENTITY, RaftBench
 from chaos.crash_points.memory_files import MemoryFiles
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig
@@ -16,7 +17,7 @@ from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch, Owner
 from rendezvous_raft.replication.raft.shared_limits import SharedLimits
-from rendezvous_raft.types import NodeName, Region
+from rendezvous_raft.types import NodeName, Region, Standing
 
 NEW_DIRECTORY = 1000
 
@@ -31,10 +32,14 @@ def store() -> DurableLog:
 
 @pytest.fixture
 def gatekeeper(store: DurableLog) -> Gatekeeper:
+    return gatekeeper_of(RaftBench("n1"), store)  # its log does not name the others yet
+
+
+def gatekeeper_of(bench: RaftBench, store: DurableLog) -> Gatekeeper:
     return Gatekeeper(
         MemberConfig(NodeName("n1"), Region("eu"), "n1:1"),
         store,
-        RaftBench("n1")["n1"].raft,  # its log does not name the others yet
+        bench["n1"].raft,
         run=1,
         limits=SharedLimits(NodeName("n1"), NodeLimits()),
         state_bytes=lambda: 0,
@@ -63,3 +68,34 @@ def test_only_the_latest_unknown_directories_are_remembered(
     for number in numbers:
         gatekeeper.admit(greeting("n2", number, 1))
     assert [number for number, _ in store.metadata.heard] == [*numbers][-MEMBERS_MAX:]
+
+
+def test_a_follower_makes_a_member_that_is_added_again_ask_for_its_seat(store: DurableLog) -> None:
+    bench = RaftBench("n1", "n2", "n3")
+    bench.elect("n2")
+    bench.cut_between("n2", "n3")
+    leader = bench["n2"].raft
+    added = replace(leader.membership.find("n3"), standing=Standing.JOINING, incarnation=0)
+    for membership in (leader.membership.without("n3"), leader.membership.with_member(added)):
+        leader.propose_membership(membership)
+        bench.settle()
+    store.amend(identity=IDENTITY)
+    gatekeeper, disconnected = gatekeeper_of(bench, store), []
+    for expected in ([], ["n3"]):
+        gatekeeper.review_unseated(lambda name, _reason: disconnected.append(name))
+        assert disconnected == expected
+        bench.clock.advance(bench.timers.election_max_s)
+
+
+def test_only_a_leader_is_welcome_while_its_earlier_directory_seems_connected(
+    store: DurableLog,
+) -> None:
+    bench = RaftBench("n1", "n2", "n3")
+    bench.elect("n3")
+    gatekeeper, caller = (
+        gatekeeper_of(bench, store),
+        replace(greeting("n2", NEW_DIRECTORY, 1), seat=1),
+    )
+    with pytest.raises(FrameError, match="another data directory holds the seat of n2"):
+        gatekeeper.admit(caller)
+    assert gatekeeper.admit(replace(caller, leader_term=2)) is not None

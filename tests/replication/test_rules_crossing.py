@@ -86,7 +86,8 @@ def test_members_yield_only_once_to_a_candidate_that_keeps_asking_and_hears_noth
         bench.campaign(name)
     bench.take()
     for _ in range(8):
-        bench["e"].raft._start_pre_vote()
+        bench["e"].raft.suspect_leader(delay_s=0)
+        bench["e"].turn()
         bench.settle()
         bench.advance(bench.timers.heartbeat_s)
     bench.settle()
@@ -110,12 +111,13 @@ def test_each_term_without_a_commit_adds_time_up_to_a_limit():
     raft, factors = bench["b"].raft, []
     raft.rng.uniform = lambda low, _high: low
     for _ in range(6):
-        raft._start_election(transfer=True)
+        raft.campaign()
         factors.append((raft.election_deadline_s - bench.clock.now_s) / bench.timers.election_min_s)
     assert factors == pytest.approx([1, 2, 3, 4, 4, 4])
     bench.settle()
     assert raft.has_committed_in_term
-    assert raft._timeouts.next_attempt_s() == bench.timers.election_min_s
+    raft.withdraw()
+    assert raft.election_deadline_s == bench.clock.now_s + bench.timers.election_min_s
 
 
 @pytest.mark.parametrize("rivals", ["b", [1], [["b"]], ["no name"]])

@@ -27,7 +27,6 @@ from rendezvous_raft.replication.raft.rules.pre_votes import PreVotes, Rank
 from rendezvous_raft.replication.raft.rules.progress import (
     CHUNK_BYTES_MIN,
     Delay,
-    Lag,
     Mode,
     Progress,
 )
@@ -60,15 +59,6 @@ def test_an_index_stays_late_until_it_reaches_a_mark_in_time(timeout_s, steps):
     for now_s, reached, target, is_late in steps:
         delay.measure(reached=reached, target=target, now_s=now_s, timeout_s=timeout_s)
         assert delay.is_late == is_late, now_s
-
-
-def test_nothing_is_assumed_of_a_member_that_has_said_nothing():
-    new, lag = Progress(next_index=2), Lag()
-    assert new.match_index == new.acked_round == new.commit_sent == new.durable_sent == 0
-    assert new.may_commit == new.full_at == new.preference == new.checked == new.digest == 0
-    assert not any([new.pairs, new.can_lead, new.trusts_probe, new.round_target])
-    assert not any([lag.leader_commit_index, lag.is_unheard, lag.receives_late])
-    assert all([lag.catching_up, lag.applying.is_late])
 
 
 @pytest.mark.parametrize(

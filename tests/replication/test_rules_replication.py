@@ -365,10 +365,11 @@ def test_only_messages_with_news_need_a_turn(bench: RaftBench) -> None:
     woken.clear()
     bench.live(1.0)
     assert not woken
-    bench[A].raft._send_commit(B)
+    heartbeat = {"type": "commit", "term": 1, "commit": bench[A].raft.commit_index}
+    bench[A].links.send(B, heartbeat)
     bench.settle()
     bench[B].raft.rng.random = lambda: 0.0
-    bench[A].raft._send_commit(B)
+    bench[A].links.send(B, heartbeat)
     bench.settle()
     assert woken == [B], "its timer must ring earlier"
     woken.clear()

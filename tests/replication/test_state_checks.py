@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from support.waiting import new_task
 
 from rendezvous_raft.replication.raft import state_checks
 from rendezvous_raft.replication.raft.log.files import DiskFull
@@ -71,9 +72,9 @@ class Member:
 
     async def digest(self, rows):
         self.rows = lambda: rows
-        self.checks.applied(0, encode_note(Check(1, 2, 3)))
+        task = new_task(self.checks.applied, 0, encode_note(Check(1, 2, 3)))
         assert self.state_report == {"checked": 0, "digest": 0}
-        await self.checks._task
+        await task
         return self.state_report.get("digest")
 
 
@@ -229,8 +230,7 @@ def test_the_leader_judges_only_with_its_own_digest_for_the_same_check(member):
 
 
 async def test_a_new_check_replaces_the_digest_in_progress(member, pauses):
-    member.checks.applied(0, encode_note(Check(1, 0, 3)))
-    abandoned = member.checks._task
+    abandoned = new_task(member.checks.applied, 0, encode_note(Check(1, 0, 3)))
     assert await member.digest([]) == 1
     assert abandoned.cancelled()
 

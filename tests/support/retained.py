@@ -14,7 +14,9 @@ def assert_retries_keep_no_request() -> None:
     """Follows the references of each retry, except into the objects of drivers."""
     left: list[object] = [
         retry
-        for (server, _), queue in retries._queues.copy().items()
+        for queues in vars(retries).values()
+        if isinstance(queues, dict)
+        for (server, _), queue in queues.copy().items()
         if not server.endswith("(prepared)")  # its request still has to learn the outcome
         for *_, retry in queue.copy()
     ]

@@ -50,3 +50,11 @@ def until_sync(condition, what="the condition", *, timeout_s=120):
             raise WaitedInVain(what, timeout_s)
         time.sleep(0.01)
     return result
+
+
+def new_task(function, *arguments):
+    """Calls a function, and returns the one task that the call has started."""
+    before = asyncio.all_tasks()
+    function(*arguments)
+    (task,) = asyncio.all_tasks() - before
+    return task

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import replace
 from types import SimpleNamespace
@@ -84,31 +85,33 @@ def test_a_read_gives_up_on_the_checkpoint_of_another(server, monkeypatch):
     assert [one.is_silent for one in failures] == [True]
 
 
-async def test_a_task_waits_for_three_steps_of_the_checkpoint_of_another(world, monkeypatch):
+async def test_a_task_gives_up_on_the_checkpoint_of_another_which_continues(world, monkeypatch):
     async def commit(*_):
-        failures.append((await line.take(None, STRICT, 0, proceeds=False, is_async=True)).failure)
+        failures.append((await line.take(None, STRICT, 0, proceeds=True, is_async=True)).failure)
         return "shop-1"
 
-    async def time_out(future, timeout_s):
-        limits_s.append(timeout_s)
-        future.cancel()
-        raise TimeoutError
-
-    monkeypatch.setattr(asyncio, "wait_for", time_out)
-    line, failures, limits_s = Line(), [], []
+    monkeypatch.setattr(checkpoints, "ANSWER_S", 0)
+    line, failures = Line(), []
     own = await line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=True)
-    assert (own.branch_id, limits_s) == ("shop-1", [3 * STRICT.timeout])
+    assert own.branch_id == "shop-1"
     assert [one.is_silent for one in failures] == [True]
 
 
-def test_a_read_does_not_wait_for_a_checkpoint_that_has_just_ended(server):
-    class Ending(list):
-        def append(self, _):
-            """A stand-in for another thread, whose checkpoint ends while this read joins it."""
-            line._in_flight.clear()
+def test_a_read_does_not_wait_for_a_checkpoint_that_has_just_ended(server, monkeypatch):
+    async def commit(*_):
+        await asyncio.sleep(0)
+        return "shop-1"
 
-    line = Line(_in_flight={False: Ending()})
-    assert [take(line, server, 0).branch_id] == list(server.arrivals_s)
+    def end_the_checkpoint():
+        """Stands in for another thread, whose checkpoint ends while this read prepares to wait."""
+        run_now(other)
+        return Future()
+
+    line = Line()
+    other = line.take(SimpleNamespace(commit=commit), STRICT, 0, proceeds=False, is_async=False)
+    other.send(None)
+    monkeypatch.setattr(checkpoints, "Future", end_the_checkpoint)
+    assert take(line, server, 0).branch_id == "shop-1"
 
 
 async def test_a_read_that_blocks_its_loop_waits_for_no_task(server):

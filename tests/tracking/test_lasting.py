@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from support.process_state import run_in_fork
 from tracking_bench import HERE, STRICT, begin_write, context, request
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import use_session
 from rendezvous_raft.tracking import blocks, starts, unprotected
-from rendezvous_raft.tracking import lasting as lasting_module
 from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
 from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
 
@@ -57,11 +57,13 @@ def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_allowance(se
     monkeypatch.setattr(starts, "READS_MAX", 1)
     session = starting(committed := server.write(), is_server=True)
     assert [server.read(session)[0] for _ in "12"] == ["read", "no_request"]
-    monkeypatch.setattr(lasting_module, "_all", [session])
     begin_write(session)
-    lasting_module._after_fork()
-    assert (list(session.markers), session.context.lineage.uncommitted) == ([committed], None)
-    assert server.read(session)[0] == "read"
+
+    def in_child():
+        assert (list(session.markers), session.context.lineage.uncommitted) == ([committed], None)
+        assert server.read(session)[0] == "read"
+
+    run_in_fork(in_child)
 
 
 def test_what_happens_in_a_fresh_block_holds_after_it(world):

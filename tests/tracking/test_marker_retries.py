@@ -40,9 +40,10 @@ async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelle
         queue.add(("db", asyncio.get_running_loop()), "b", None, bool)
         return weakref.ref(body)
 
+    tasks = asyncio.all_tasks()
     bodies = [copy_context().run(view) for _ in range(5)]
     assert not any(body() for body in bodies)
-    (task,) = queue._tasks
+    (task,) = asyncio.all_tasks() - tasks
     if is_cancelled:
         task.cancel()
     await asyncio.wait([task])

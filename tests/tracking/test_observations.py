@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections import Counter
 from dataclasses import replace
 from math import inf
 
 import pytest
 from prometheus_client import REGISTRY
+from support.process_state import forget, run_in_fork
 from tracking_bench import STRICT, Server, begin_write, new_id, page_after, request
 
 from rendezvous_raft.client import background
@@ -23,18 +26,18 @@ def sent(world, monkeypatch, tmp_path):
 
     def receive():
         (pipe := tmp_path / "pipe").write_bytes(b"")
-        observations._print_unsent()
+        note(Finding.FRESH, "flush")  # each finding also sends the earlier ones
         counts = Counter()
         for line in [b"cut", b"1", *pipe.read_bytes().splitlines()]:
             observations.add_line(counts, line)
         pipe.unlink()
-        return counts
+        return Counter({key: count for key, count in counts.items() if key[1] != "flush"})
 
     monkeypatch.setenv(observations.VARIABLE, "1")
     monkeypatch.setenv(observations.PIPE_VARIABLE, str(tmp_path / "pipe"))
-    for name in "_counts", "_unsent", "_routes":
-        monkeypatch.setattr(observations, name, Counter())
-    return receive
+    forget(observations, Counter, dict)
+    yield receive
+    forget(observations, Counter, dict)
 
 
 @pytest.mark.parametrize(
@@ -141,12 +144,12 @@ def test_the_summary_begins_with_the_most_frequent_places():
 
 
 @pytest.mark.parametrize("has_outlived", [False, True])
-def test_a_process_without_a_pipe_prints_its_own_summary(capsys, monkeypatch, has_outlived):
+def test_a_process_without_a_pipe_prints_its_own_summary(monkeypatch, has_outlived):
     if not has_outlived:
         monkeypatch.delenv(observations.PIPE_VARIABLE)
-    note(Finding.UNCOVERED, "", "driver")
-    observations._print_unsent()
-    assert "run `rendezvous doctor`" in capsys.readouterr().err
+    program = f"from {observations.__name__} import *; note(Finding.UNCOVERED, '', 'driver')"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert b"run `rendezvous doctor`" in done.stderr
 
 
 @pytest.mark.parametrize(("value", "is_on"), [("1", True), ("0", False), (None, False)])
@@ -202,7 +205,9 @@ def test_findings_that_the_pipe_has_not_taken_travel_with_the_next(sent, tmp_pat
 
 
 def test_a_forked_child_does_not_repeat_the_findings_of_its_parent(sent):
+    def in_child():
+        note(Finding.FRESH, "mail")
+        assert sent() == {("fresh", "mail", ""): 1}
+
     note(Finding.FRESH, "shop")
-    observations._forget()
-    note(Finding.FRESH, "mail")
-    assert sent() == {("fresh", "mail", ""): 1}
+    run_in_fork(in_child)

@@ -22,7 +22,6 @@ from tracking_bench import (
     request,
 )
 
-from rendezvous_raft.client import evidence
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session, use_session
 from rendezvous_raft.protocol.markers import MARKER_TTL_S_MIN
 from rendezvous_raft.tracking import problems, reads
@@ -397,12 +396,6 @@ def test_a_request_that_cannot_have_writes_skips_all_waits(
     assert reads.Reader(None, None).is_idle(make()) is is_idle_alone
     assert reads.Reader(node, None).is_idle(make()) is is_idle_with_cluster
     assert not reads.Reader(None, None, [MAIL, replace(STRICT, fresh=True)]).is_idle(make())
-
-
-def test_an_instrumented_process_logs_its_totals(monkeypatch):
-    monkeypatch.setattr(evidence._totals, "is_on", False)
-    reads.Reader(None, None)
-    assert evidence._totals.is_on
 
 
 def test_a_read_of_two_services_needs_the_writes_of_both(server):

@@ -1,176 +1,195 @@
-"""What a batch of registrations sends, and what it logs. Client and queues are stand-ins."""
+"""What the branch of a write sends to the cluster, and what its failure logs.
+
+The queues and their threads are real. A subclass of the client stands in for the cluster.
+"""
 
 from __future__ import annotations
 
+import threading
+from contextlib import contextmanager
 from types import SimpleNamespace
-from unittest.mock import create_autospec
 
 import pytest
+from support.waiting import until_sync
 from tracking_bench import request
 
-import rendezvous_raft
+from rendezvous_raft import AsyncClient, Client
+from rendezvous_raft.client import background
 from rendezvous_raft.client.arguments import BranchSpec
 from rendezvous_raft.context import current_session
-from rendezvous_raft.errors import LimitExceeded, Unavailable, UnknownName
+from rendezvous_raft.errors import InvalidArgument, LimitExceeded, Unavailable, UnknownName
+from rendezvous_raft.protocol import window
 from rendezvous_raft.protocol.markers import WITHDRAWN
 from rendezvous_raft.tracking import registrar
-from rendezvous_raft.tracking.flavors import run_now
+
+REFUSAL = InvalidArgument("no")
 
 
-class Client:
-    failure = None
+class Cluster(Client):
+    """Notes the calls that it gets, and answers them without a connection."""
 
     def __init__(self):
-        self.session, self.queued, self.notices = request(), [], []
+        super().__init__("127.0.0.1:1")
+        self.writer = request()
+        self.registrations, self.requests, self.closes = [], [], []
+        self.error, self.close_failures = None, []
+        self.gate = threading.Lock()
 
-    def begin(self, branch_id):
-        spec = BranchSpec("shop", ["eu"], branch_id, locator=b"xy")
-        return registrar.Registration(self, self.session, spec, is_urgent=False)
+    def register_branch(self, service, *, timeout, **fields):
+        self.register_branches([BranchSpec(service, **fields)])
 
     def register_branches(self, specs, **_):
-        self.notices += specs
+        self.registrations.append(list(specs))
+        self.requests.append(current_session() and current_session().request_id)
+        with self.gate:
+            if self.error:
+                raise self.error
         return SimpleNamespace(branch_ids=[one.branch_id for one in specs])
 
     def close_branches(self, closes, **_):
-        self.closed = [one.branch_id for one in closes if one.all_regions]
-        return SimpleNamespace(results=[self] * len(closes))
+        self.closes += [one.branch_id for one in closes if one.all_regions]
+        failure = self.close_failures.pop() if self.close_failures else None
+        return SimpleNamespace(results=[SimpleNamespace(failure=failure)] * len(closes))
 
 
 @pytest.fixture
-def client(world, monkeypatch):
-    client = Client()
-    monkeypatch.setattr(registrar, "_submit", lambda one, **_: client.queued.append(one.is_over))
-    monkeypatch.setattr(registrar.reports, "offer_summaries", lambda *_: None)
-    return client
+def cluster(monkeypatch):
+    monkeypatch.setattr(window, "PAUSE_S_MAX", 0.005)
+    with Cluster() as cluster:
+        yield cluster
 
 
-@pytest.mark.parametrize("error", [None, UnknownName("no")])
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_withdrawn_branch_is_closed_once_if_it_was_registered(client, error, order):
-    branch = client.begin("a")
-    early = branch.future()
-    assert branch.size_bytes == registrar.RECORD_BYTES + 8, "its ids, service and locator"
-    for step in [branch.withdraw, lambda: branch.end(error)][::order]:
-        step()
-    assert client.queued == ([False] if error else [False, True])
-    assert early.exception(0) is branch.future().exception(0) is error
-    assert not client.session.unacknowledged
+def spec(branch_id):
+    return BranchSpec("shop", ["eu"], branch_id, tag="cart", locator=b"xy")
 
 
-@pytest.mark.parametrize("failure", [None, UnknownName("no")])
-def test_a_notice_is_closed_with_its_branch(client, caplog, failure):
-    batch, client.failure = [client.begin("a"), client.begin("b")], failure
-    batch[0].withdraw()
-    batch[1].withdraw(with_notice=True)
-    run_now(registrar._close(batch, 1))
-    (notice,) = client.notices
-    assert (notice.locator, notice.monitored) == (WITHDRAWN + b"b", False)
-    assert client.closed == ["a", "b", notice.branch_id]
-    assert len(caplog.messages) == (3 if failure else 0)
-    client.failure = Unavailable("later")
-    with pytest.raises(Unavailable):
-        run_now(registrar._close(batch, 1))
+def begin(cluster, branch_id, *, is_urgent=False):
+    return registrar.Registration(cluster, cluster.writer, spec(branch_id), is_urgent=is_urgent)
 
 
-@pytest.mark.parametrize(("branch_ids", "name"), [("a", "a"), ("ab", "a (and 1 more)")])
-def test_a_batch_that_is_given_up_has_one_line_in_the_log(client, caplog, branch_ids, name):
-    batch, texts = (
-        list(map(client.begin, branch_ids)),
-        (registrar.NOT_REGISTERED, registrar.NOT_CLOSED),
-    )
-    for _ in texts:
-        registrar._end(batch, UnknownName("no"))
-    assert caplog.messages == [text % (name, "no") for text in texts]
+def finish(cluster):
+    until_sync(lambda: not background.running(cluster))
 
 
-def test_a_marker_stays_unacknowledged_if_its_registration_is_given_up(client):
-    session = client.session
-    session.name_marker("a", "", is_registered=True)
-    client.begin("a").end(Unavailable("down"))
-    assert (session.is_registering, session.unacknowledged) == (False, ("a",))
+@contextmanager
+def in_flight(cluster, branch_id):
+    """Yields a branch whose registration gets its answer at the end of the block."""
+    with cluster.gate:
+        branch = begin(cluster, branch_id)
+        until_sync(lambda: cluster.registrations)
+        yield branch
+    finish(cluster)
 
 
-def test_a_batch_that_succeeds_ends_its_branches_quietly(client, caplog):
-    batch = [client.begin("a"), client.begin("b")]
-    registrar._end(batch, None)
-    assert ([one.future().exception(0) for one in batch], caplog.messages) == ([None, None], [])
+def logged(caplog):
+    return [one for one in caplog.messages if "branch write-" in one]
 
 
-def test_a_registration_may_outlive_its_request_and_those_who_wait(client):
-    branch = client.begin("a")
-    cancelled, waiting = branch.future(), branch.future()
-    cancelled.cancel()
-    del client.session
-    assert (branch.request.alive(), waiting.done()) == (None, False)
+def test_writes_that_gather_share_one_call_in_their_request(cluster, caplog):
+    with in_flight(cluster, "write-1") as first:
+        branches = [first, begin(cluster, "write-2"), begin(cluster, "write-3")]
+    assert cluster.registrations == [[spec("write-1")], [spec("write-2"), spec("write-3")]]
+    assert cluster.requests == [cluster.writer.request_id] * 2
+    assert [one.future().exception(0) for one in branches] == [None] * 3
+    assert not logged(caplog)
+
+
+def test_a_writer_that_waits_does_not_queue_behind_its_earlier_writes(cluster):
+    with in_flight(cluster, "write-1"):
+        begin(cluster, "write-2")
+        begin(cluster, "write-3", is_urgent=True)
+        until_sync(lambda: len(cluster.registrations) == 2)
+    assert cluster.registrations[1] == [spec("write-3")]
+
+
+@pytest.mark.parametrize("error", [None, REFUSAL], ids=["registered", "refused"])
+@pytest.mark.parametrize("is_early", [False, True], ids=["after the answer", "before the answer"])
+def test_a_withdrawn_branch_is_closed_once_if_it_was_registered(cluster, error, is_early):
+    cluster.error = error
+    with in_flight(cluster, "write-1") as branch:
+        if is_early:
+            branch.withdraw()
+    if not is_early:
+        branch.withdraw()
+        finish(cluster)
+    assert cluster.closes == ([] if error else ["write-1"])
+    assert not cluster.writer.unacknowledged
+
+
+def test_a_repeated_close_keeps_its_notice_and_closes_it_with_the_branch(cluster, caplog):
+    cluster.close_failures = [Unavailable("later")]
+    begin(cluster, "write-1").withdraw(with_notice=True)
+    finish(cluster)
+    _, (notice,), (repeated,) = cluster.registrations
+    assert repeated == notice
+    assert (notice.locator, notice.monitored) == (WITHDRAWN + b"write-1", False)
+    assert cluster.closes == ["write-1", notice.branch_id] * 2
+    assert not logged(caplog)
+
+
+def test_a_full_request_gets_no_notice_and_is_closed_all_the_same(cluster):
+    registrar.confirm(branch := begin(cluster, "write-1"))
+    cluster.error = LimitExceeded("full")
+    branch.withdraw(with_notice=True)
+    finish(cluster)
+    assert cluster.closes == ["write-1"]
+
+
+@pytest.mark.parametrize("refused", ["notice", "close"])
+def test_a_branch_that_stays_open_is_logged(cluster, caplog, refused):
+    registrar.confirm(branch := begin(cluster, "write-1"))
+    cluster.error, cluster.close_failures = REFUSAL, [REFUSAL]
+    branch.withdraw(with_notice=refused == "notice")
+    finish(cluster)
+    assert logged(caplog) == [registrar.NOT_CLOSED % ("write-1", "no")]
+
+
+def test_a_batch_that_is_given_up_has_one_line_in_the_log(cluster, caplog):
+    cluster.error = RuntimeError("no")
+    with in_flight(cluster, "write-1"):
+        begin(cluster, "write-2"), begin(cluster, "write-3")
+    names = ("write-1", "write-2 (and 1 more)")
+    assert logged(caplog) == [registrar.NOT_REGISTERED % (name, "no") for name in names]
+
+
+def test_a_marker_stays_unacknowledged_if_its_registration_is_given_up(cluster):
+    session, cluster.error = cluster.writer, REFUSAL
+    session.name_marker("write-1", "", is_registered=True)
+    begin(cluster, "write-1")
+    finish(cluster)
+    assert (session.is_registering, session.unacknowledged) == (False, ("write-1",))
+
+
+def test_a_registration_may_outlive_its_request_and_those_who_wait(cluster):
+    with in_flight(cluster, "write-1") as branch:
+        cancelled, waiting = branch.future(), branch.future()
+        cancelled.cancel()
+    del cluster.writer
+    until_sync(lambda: branch.request.alive() is None)
     branch.withdraw()
-    branch.end(error := Unavailable("down"))
-    assert waiting.exception(0) is error
+    finish(cluster)
+    assert (waiting.exception(0), cluster.closes) == (None, ["write-1"])
 
 
-def test_a_full_request_gets_no_notice_and_is_closed_all_the_same(client):
-    def refuse(*_, **__):
-        raise LimitExceeded("full")
-
-    (branch := client.begin("a")).withdraw(with_notice=True)
-    client.register_branches = refuse
-    run_now(registrar._close([branch], 1))
-    assert client.closed == ["a"]
+async def test_a_writer_that_confirms_in_vain_learns_that_its_data_exists(cluster):
+    cluster.error = InvalidArgument("no")
+    with pytest.raises(InvalidArgument) as caught:
+        await registrar.confirm_async(begin(cluster, "write-1", is_urgent=True))
+    assert caught.value.__notes__ == [registrar.WRITTEN]
 
 
-@pytest.mark.parametrize("error", [None, Unavailable("down")])
-async def test_a_writer_that_confirms_learns_that_its_data_exists(client, error):
-    (branch := client.begin("a")).end(error)
-    raised = []
-    try:
+def test_a_branch_with_an_unknown_name_counts_as_registered(cluster):
+    cluster.error = UnknownName("The branch is registered all the same")
+    assert begin(cluster, "write-1").future().exception(30) is None
+
+
+async def test_green_threads_call_the_client_because_they_cannot_share_its_stream(monkeypatch):
+    async def register_branch(_service, *, branch_id, **_):
+        registered.append(branch_id)
+
+    monkeypatch.setattr(registrar, "has_green_threads", lambda: True)
+    async with AsyncClient("127.0.0.1:1") as client:
+        client.register_branch, registered = register_branch, []
+        branch = registrar.Registration(client, request(), spec("write-1"), is_urgent=True)
         await registrar.confirm_async(branch)
-    except Unavailable as caught:
-        raised = caught.__notes__
-    assert raised == [registrar.WRITTEN] * bool(error)
-
-
-@pytest.mark.parametrize("kind", [rendezvous_raft.Client, rendezvous_raft.AsyncClient])
-@pytest.mark.parametrize("names", ["a", "ab"])
-def test_a_worker_registers_a_batch_with_one_call_in_its_request(client, kind, names):
-    def refuse(*_, **__):
-        sessions.append(current_session().identity)
-        raise UnknownName("The branch is registered all the same")
-
-    real, sessions, batch = create_autospec(kind, instance=True), [], list(map(client.begin, names))
-    real.register_branch.side_effect = real.register_branches.side_effect = refuse
-    for branch in batch:
-        branch.client = real
-    registrar._run(registrar._register, batch, 3)
-    assert sessions == [client.session.identity]
-    if len(batch) > 1:
-        real.register_branches.assert_called_once_with([one.spec for one in batch], timeout=3)
-    else:
-        real.register_branch.assert_called_once_with(
-            "shop", regions=["eu"], branch_id="a", tag="", monitored=True, locator=b"xy", timeout=3
-        )
-
-
-@pytest.mark.parametrize("is_urgent", [False, True])
-@pytest.mark.parametrize(
-    ("kind", "has_green_threads", "queue"),
-    [
-        (rendezvous_raft.Client, False, "stream"),
-        (rendezvous_raft.AsyncClient, False, "stream"),
-        (rendezvous_raft.Client, True, "methods"),
-        (type("Subclass", (rendezvous_raft.Client,), {}), False, "methods"),
-    ],
-)
-def test_only_a_plain_client_puts_registrations_on_its_stream(
-    monkeypatch, kind, has_green_threads, queue, is_urgent
-):
-    def recorder(name):
-        return SimpleNamespace(add=lambda _, is_urgent=False: added.append((name, is_urgent)))
-
-    queues = SimpleNamespace(**{name: recorder(name) for name in ("stream", "methods", "closes")})
-    client, added = object.__new__(kind), []
-    monkeypatch.setattr(registrar, "_queues", {client: queues})
-    monkeypatch.setattr(registrar, "has_green_threads", lambda: has_green_threads)
-    spec = BranchSpec("shop", ["eu"], "a")
-    branch = registrar.Registration(client, request(), spec, is_urgent=is_urgent)
-    branch.end()
-    branch.withdraw()
-    assert added == [(queue, is_urgent), ("closes", False)]
+    assert registered == ["write-1"]

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import REGISTRY
+from support.waiting import new_task
 from tracking_bench import HERE, STRICT, answering, begin_write, new_id, page_after, request
 
 from rendezvous_raft.client import evidence, holdings
@@ -15,7 +16,7 @@ from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import problems, retries, writes
+from rendezvous_raft.tracking import problems, registrar, retries, writes
 from rendezvous_raft.tracking.blocks import confirm_writes, is_suppressed
 from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import run_now
@@ -48,10 +49,9 @@ def steps(monkeypatch):
         steps.append("await")
 
     steps = []
-    registrar = SimpleNamespace(
-        Registration=register, confirm=lambda _: steps.append("block"), confirm_async=confirm_async
-    )
-    monkeypatch.setattr(writes, "_registrar", lambda: registrar)
+    monkeypatch.setattr(registrar, "Registration", register)
+    monkeypatch.setattr(registrar, "confirm", lambda _: steps.append("block"))
+    monkeypatch.setattr(registrar, "confirm_async", confirm_async)
     return steps
 
 
@@ -259,7 +259,6 @@ def test_a_rollback_during_a_deferred_registration_withdraws_the_branch(steps):
         return register(*arguments, **options)
 
     write, _ = begin_write(session := Session.private("r"), client=CLIENT)
-    registrar = writes._registrar()
     register, registrar.Registration = registrar.Registration, register_and_roll_back
     session.register_deferred()
     assert steps == ["register", "withdraw"]
@@ -354,9 +353,9 @@ async def test_a_retry_backs_off_and_lets_other_markers_pass(
     monkeypatch.setattr(retries, "room", room := holdings.Room())
     queue, place, pauses, written = retries.Retries(), ("db", asyncio.get_running_loop()), [], []
     before = evidence.dropped_branches().get("marker", 0)
-    queue.add(place, "a", OSError(), retry)
+    worker = new_task(queue.add, place, "a", OSError(), retry)
     queue.add(place, "b", OSError(), lambda: written.append(is_suppressed()))
-    await asyncio.gather(*queue._tasks)
+    await worker
     assert (pauses, written, room.taken_bytes) == (pauses_s, [True], 0)
     assert evidence.dropped_branches().get("marker", 0) - before == lost
     expected = [retries.MARKER_FAILED % ("a", "db", "OSError")]

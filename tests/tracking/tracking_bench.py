@@ -9,6 +9,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from support.process_state import forget
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.client.evidence import reads_without_evidence
@@ -46,7 +47,7 @@ class World:
         if is_async:
             monkeypatch.setattr(clock, "sleep_async", self.in_flavor(self.sleep))
         monkeypatch.setattr(problems, "reported", problems.Recent())
-        monkeypatch.setattr(unprotected, "_reported", set())
+        forget(unprotected, set)
 
     def sleep(self, seconds):
         assert seconds >= 0

@@ -60,15 +60,16 @@ async def test_small_limits_count_only_while_a_majority_has_them(tmp_path: Path)
 
         def all_apply(limits: NodeLimits) -> bool:
             return all(
-                (one.status().limits_in_force(one._limits), one.state_bytes_max)
+                (one.status().limits_in_force(own.get(name, NodeLimits())), one.state_bytes_max)
                 == (limits, limits.state_bytes_max)
-                for one in cluster.engines.values()
+                for name, one in cluster.engines.items()
             )
 
-        cluster._limits = SMALL
+        cluster._limits, own = SMALL, {}
         for name, expected in (("n1", NodeLimits()), ("n2", SMALL)):
             await cluster.stop(name)
             await cluster.restart(name)
+            own[name] = SMALL
             await cluster.leader()
             await until(lambda expected=expected: all_apply(expected))
         assert cluster.engines["n3"].status().member_with("state_bytes_max") == "n2"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -255,16 +254,20 @@ def test_a_non_voter_is_compared_but_has_no_say_in_which_state_is_right(ally: st
 
 
 def hold_digests(host: Host) -> Callable[[], object]:
-    """Keeps a member computing its digests until the returned function is called."""
-    checks, released = host.running.engine._checks, asyncio.Event()
-    compute = checks._digest_of
+    """Lets a member seem to compute its digests until the returned function is called."""
+    raft, held = host.running.raft, []
+    report_state = raft.report_state
 
-    async def slowly(capture: Any) -> int:
-        await released.wait()
-        return await compute(capture)
+    def hold(report: Any) -> None:
+        held.append(report)
+        report_state({**report, "digest": 0})
 
-    checks._digest_of = slowly
-    return lambda: host.running.loop.post(released.set)
+    def release() -> None:
+        raft.report_state = report_state
+        report_state(held[-1])
+
+    raft.report_state = hold
+    return lambda: host.running.loop.post(release)
 
 
 def test_the_verdict_waits_for_a_slow_member_whose_digest_decides() -> None:
@@ -298,15 +301,17 @@ def test_a_second_incident_is_confirmed_and_judged_like_the_first() -> None:
         keep_writing(world, leader, 1)
         corrupt(world, first)
         world.advance(3.0)
-        checks = second.running.engine._checks
+        raft = second.running.raft
+        report_state = raft.report_state
 
-        async def wrong_once(_capture: Any) -> int:
-            del checks._digest_of
-            return 1
+        def wrong_once(report: Any) -> None:
+            if report["digest"]:
+                raft.report_state, report = report_state, {**report, "digest": 1}
+            report_state(report)
 
-        checks._digest_of = wrong_once
+        raft.report_state = wrong_once
         world.advance(3.0)
-        assert checks._digest_of is not wrong_once
+        assert raft.report_state is not wrong_once
         assert diverged(world) == [first]
         corrupt(world, second)
         world.advance(3.0)

@@ -15,6 +15,8 @@ from chaos.simulation.profile import Profile
 from chaos.simulation.world import World
 from rendezvous_raft.core.commands import WRITERS_VERSION, Barrier
 from rendezvous_raft.protocol.limits import RaftTimers
+from rendezvous_raft.replication.group_commit import GroupCommit
+from rendezvous_raft.replication.raft.log.files import DiskFull
 from rendezvous_raft.replication.raft.turns import SLOW_DISK_S
 from rendezvous_raft.types import CommandId
 
@@ -107,17 +109,22 @@ def test_a_read_at_the_leader_waits_for_what_a_follower_has_acknowledged():
 
 
 def test_a_read_asks_again_if_the_next_leader_lacks_the_announced_entries():
+    def refuse(*_):
+        raise DiskFull("full")
+
     with cluster(**APART) as world:
         leader, others = world.leader(), followers(world)
         for other in others:
-            other.running.engine._store.read_only = "full"
-            other.running.engine._turns._disk_check_due_s = other.running.loop.time() + 0.2
+            other.running.raft.log.append = refuse
         append(leader, 20)
         world.advance(0.01)
         took = begin(world, others[0], a_read)
         world.advance(0.2)
         assert not took
         isolate(world, leader)
+        world.advance(0.1)
+        for other in others:
+            del other.running.raft.log.append
         world.advance(4.0)
         assert isinstance(took[0], float)
         reconnect(world, leader)
@@ -171,8 +178,9 @@ def test_a_write_that_leaves_just_as_its_member_wins_enters_the_log_once():
         host.start()
         world.advance(0.1)
         engine = host.running.engine
+        (commits,) = [one for one in vars(engine).values() if isinstance(one, GroupCommit)]
         leader_changed = engine.leader_changed
-        engine.leader_changed = lambda: (engine._commits.wake(), leader_changed())
+        engine.leader_changed = lambda: (commits.wake(), leader_changed())
         write(world, host, 1)
         world.advance(2.0)
         assert engine.state.revision == 1

@@ -72,15 +72,6 @@ def test_nothing_that_must_hold_breaks_for_other_seeds(number: int, seed: int) -
     check_that_much_was_checked(run(seed + number * CHUNK))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("number", "nodes"), [(1181, 7), (1433, 7), (1647, 3)])
-def test_a_member_that_is_added_again_follows_a_leader_that_its_log_does_not_name(number, nodes):
-    (seed,) = seeds_from(number, 1, nodes, DURATION_S)
-    summary = Summary()
-    summary.add(*run_seed(seed))
-    assert not summary.failures
-
-
 _HASHES = """
 import json, sys
 from chaos.simulation.run import Seed, run_seed

@@ -1,0 +1,28 @@
+"""Resets what a module remembers, and runs code after a fork. Neither needs a private name."""
+
+from __future__ import annotations
+
+import os
+import traceback
+import warnings
+
+
+def forget(module, *kinds):
+    """Empties a module's variables of the given container types, as in a new process."""
+    for name, value in vars(module).items():
+        if type(value) in kinds and name.islower() and not name.startswith("__"):
+            value.clear()
+
+
+def run_in_fork(function):
+    """Calls a function in a child of this process, and fails if the function raises."""
+    with warnings.catch_warnings(action="ignore"):  # about the threads of earlier tests
+        child = os.fork()
+    if not child:
+        try:
+            function()
+        except BaseException:  # noqa: BLE001
+            os.write(2, traceback.format_exc().encode())
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
