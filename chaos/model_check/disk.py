@@ -84,6 +84,10 @@ class Store:
             lineage=disk.snapshot_lineage(),
         )
 
+    def has_room(self) -> bool:
+        """See `DurableLog.has_room`."""
+        return self.read_only is None
+
     def append(self, payload: bytes, index: int, term: int) -> None:
         """See `DurableLog.append`."""
         if self.read_only is not None:

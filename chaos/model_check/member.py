@@ -174,6 +174,17 @@ class Member:
         self._raft.withdraw()
         self._raft.campaign()
 
+    def time_out(self) -> None:
+        """Lets the election timeout expire, which starts a pre-vote."""
+        _require(not self._raft.is_leader)
+        self._raft.suspect_leader(delay_s=0.0)
+        self._raft.tick()
+
+    def transfer(self, name: str) -> None:
+        """Asks a member to take over, even if that member lacks entries or has no vote."""
+        _require(self._raft.is_leader)
+        self._raft.send_timeout_now(NodeName(name))
+
     def resign(self) -> None:
         """Steps down, like a leader that hears no majority."""
         _require(self._raft.is_leader)
@@ -304,7 +315,7 @@ class Member:
     def _agree(self, *_: object) -> bool:
         return True
 
-    is_open = has_room = _agree
+    is_open = has_room = needless_election = _agree
     wake = leader_changed = membership_changed = read_refused = not_a_member = _agree
 
 

@@ -27,6 +27,8 @@ class First(NamedTuple):
     """These members then exchange messages until they are quiet. All other messages are lost."""
     only_votes: bool = False
     """Whether even they exchange only votes, so that a new leader replicates nothing."""
+    delayed: str = ""
+    """The members whose messages stay in flight instead."""
 
 
 class Model:
@@ -96,6 +98,32 @@ QUICK = {
     "election-restart": Model(
         "abc", _WRITE, May("campaign", "b"), May("restart", "ac"), slow_disks="a"
     ),
+    "pre-vote": Model("abc", _WRITE, May("time_out", "b"), May("resign", "a")),
+    "transfer": Model(
+        "ab",
+        _WRITE,
+        May("transfer b", "a"),
+        May("transfer c", "a"),
+        May("time_out", "c"),
+        non_voters="c",
+    ),
+    "five-election": Model("abcde", First("campaign", "c", among="cde"), May("read", "abd")),
+    "unverified-entry": Model(
+        "abc",
+        First("write", "a", among="ad"),
+        First("campaign", "b", among="bc"),
+        May("write", "b"),
+        May("read", "d"),
+        non_voters="d",
+    ),
+    "late-replies": Model(
+        "abc",
+        First("write", "a", among="ad", delayed="d"),
+        First("campaign", "b", among="abc", delayed="d"),
+        May("campaign", "a"),
+        non_voters="d",
+        late_messages=True,
+    ),
     "split-vote": Model("abc", May("campaign", "bc", 2)),
     "late-messages": Model(
         "ab", _WRITE, May("campaign", "ab", 2), May("read", "ab"), late_messages=True
@@ -157,6 +185,29 @@ QUICK = {
         First("compact", "a"),
         _WRITE,
         May("campaign", "bc"),
+    ),
+    "snapshot-membership": Model(
+        "abc",
+        First("write", "a", among="ab"),
+        May("remove b", "a"),
+        May("compact", "a"),
+        May("campaign", "b"),
+    ),
+    "needless-snapshot": Model(
+        "abc",
+        First("write", "a"),
+        First("compact", "b"),
+        First("campaign", "b", among="bc"),
+        May("reconnect", "a"),
+        May("write", "b"),
+    ),
+    "outdated-snapshot": Model(
+        "abc",
+        First("write", "a", among="abc", delayed="c"),
+        First("compact", "a", delayed="c"),
+        First("write", "a", among="abc", delayed="c"),
+        May("compact", "c"),
+        May("reconnect", "c"),
     ),
     "snapshot-in-log": Model(
         "abc", May("write", "a", 2), May("compact", "a"), May("reconnect", "c"), slow_disks="a"

@@ -76,7 +76,12 @@ class _Search:
             if (new := self._cluster.after(state, move)) is None:
                 raise Incomplete(f"`{move.event[0]}` is impossible at {names[move.at]}")
             state = new
-            if not (due := self._cluster.due_moves(state)):
+            due = [
+                one
+                for one in self._cluster.due_moves(state)
+                if one.event[0] != "receive" or names[one.event[1]] not in first.delayed
+            ]
+            if not due:
                 return state
             at, event, _ = move = due[0]
             if event[0] == "receive":

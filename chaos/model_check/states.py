@@ -29,7 +29,6 @@ _TIMERS_AND_REPORTS = frozenset(
         "lag",
         "leader_disconnected",
         "lost_leader",
-        "pre_votes",
         "timeouts",
     }
 )

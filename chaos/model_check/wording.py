@@ -26,17 +26,22 @@ _EVENTS = {
     "resign": "steps down",
     "restart": "loses power and restarts",
     "sync": "completes a sync",
+    "time_out": "times out and asks for pre-votes",
+    "transfer": "asks {} to take over the leadership",
     "write": "appends a client's command",
 }
 _MESSAGES = {
     "append": "AppendEntries",
     "append_reply": "AppendEntriesReply",
     "commit": "Commit",
+    "pre_vote": "PreVote",
+    "pre_vote_reply": "PreVoteReply",
     "read": "ReadIndex",
     "read_reply": "ReadIndexReply",
     "snapshot": "InstallSnapshot",
     "snapshot_reply": "InstallSnapshotReply",
     "stale": "StaleTerm",
+    "timeout_now": "TimeoutNow",
     "vote": "RequestVote",
     "vote_reply": "RequestVoteReply",
 }
@@ -74,6 +79,8 @@ def describe_bounds(model: Model) -> list[str]:
     for first in model.opening:
         kind = "only votes" if first.only_votes else "messages"
         reach = f"{', '.join(first.among)} exchange {kind}" if first.among else "no message arrives"
+        if first.delayed:
+            reach += f"; messages from {', '.join(first.delayed)} stay in flight"
         lines.append(f"first: {first.at} {_action(*first.event.split())} ({reach})")
     for may in model.events:
         times = "once" if may.times == 1 else f"{may.times} times"

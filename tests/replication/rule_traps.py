@@ -81,7 +81,12 @@ TRAPS = {
         "full-disks",
         ("if any(one.acked_round <", "if all(one.acked_round <"),
     ),
+    "two of five confirm a read": (
+        "five-election",
+        ("rounds[len(rounds) - self.quorum]", "rounds[-2]"),
+    ),
     # Votes
+    "a non-voter takes over": ("transfer", ("from_leader and self.is_voter", "from_leader")),
     "a member votes twice": ("split-vote", ("and self.voted_for in (None, sender)", "")),
     "a restart forgets the vote": ("vote-restart", ("= recovered.voted_for", "= None")),
     "a vote leaves before the sync": (
@@ -145,6 +150,14 @@ TRAPS = {
         "restart",
         ("min(recovered.commit_index, self._)", "self._"),
     ),
+    "a verification outlives its term": (
+        "unverified-entry",
+        ("index if term == self.term else 0", "index"),
+    ),
+    "acknowledgements of an earlier term count": (
+        "late-replies",
+        ("if term < self.term and", 'if kind != "append_reply" and term < self.term and'),
+    ),
     # Membership changes
     "changes overlap": (
         "3-to-1",
@@ -178,6 +191,18 @@ TRAPS = {
     "a follower appends during an installation": (
         "snapshot-election",
         ("if not prev_index or self.installing:", "if not prev_index:"),
+    ),
+    "a snapshot gets an uncommitted membership": (
+        "snapshot-membership",
+        ("(index, self.membership_at(index))", "(index, self.membership)"),
+    ),
+    "a needless snapshot confirms the whole log": (
+        "needless-snapshot",
+        ("installed=self.commit_index)", "installed=self.log.last_index())"),
+    ),
+    "an outdated snapshot is installed": (
+        "outdated-snapshot",
+        ("if index <= self.commit_index:", "if False:"),
     ),
     # A replaced data directory
     "a new directory inherits matchIndex": (
