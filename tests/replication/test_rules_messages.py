@@ -476,14 +476,6 @@ def next_chunks(bench):
     return [(one["offset"] / FIRST_CHUNK, len(one["data"]) / FIRST_CHUNK) for one in chunks]
 
 
-@pytest.mark.parametrize(("took_s", "size"), [(2.25, 4), (2.5, 2), (5, 2), (5.5, 1)])
-def test_a_chunk_keeps_the_link_busy_for_half_an_election_timeout(bench, leader, took_s, size):
-    leader.receive("c", message("snapshot_reply", offset=FIRST_CHUNK))
-    bench.clock.advance(took_s)
-    leader.receive("c", message("snapshot_reply", offset=3 * FIRST_CHUNK))
-    assert next_chunks(bench) == [(0, 1), (1, 2), (3, size)]
-
-
 def test_a_lost_chunk_is_repeated_in_the_smallest_size(bench, leader):
     leader.receive("c", message("snapshot_reply", offset=FIRST_CHUNK))
     bench.clock.advance(4)
@@ -491,7 +483,7 @@ def test_a_lost_chunk_is_repeated_in_the_smallest_size(bench, leader):
     (heartbeat,) = bench.take("append", receiver="c")
     assert (heartbeat.message["prev_index"], heartbeat.message["round"]) == (0, 2)
     leader.receive("c", message("append_reply", round=2))
-    assert next_chunks(bench) == [(0, 1), (1, 2), (1, 1)]
+    assert next_chunks(bench) == [(0, 1), (1, 1), (2, 1), (1, 1)]
 
 
 def test_a_round_that_repeats_a_chunk_also_sends_a_heartbeat(bench, leader):
@@ -509,7 +501,7 @@ def test_a_damaged_snapshot_is_sent_again_from_its_beginning(bench, leader):
     leader.abandon_snapshot(*leader.snapshots_in_transfer())
     assert (leader.progress["c"].snapshot, leader.progress["c"].snapshot_offset) == (None, 0)
     leader.receive("c", message("snapshot_reply", offset=3 * FIRST_CHUNK))
-    assert [offset for offset, _ in next_chunks(bench)] == [0, 1, 0]
+    assert [offset for offset, _ in next_chunks(bench)] == [0, 1, 2, 0]
 
 
 def test_a_late_answer_to_a_chunk_changes_nothing_after_the_install(bench, leader):

@@ -25,7 +25,6 @@ from rendezvous_raft.replication.raft.rules import journal
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.pre_votes import PreVotes, Rank
 from rendezvous_raft.replication.raft.rules.progress import (
-    CHUNK_BYTES_MIN,
     Delay,
     Mode,
     Progress,
@@ -120,24 +119,6 @@ def test_old_rejections_do_not_count(mode, indexes):
 )
 def test_a_probe_is_repeated_after_a_pause_and_a_later_answer(acked_round, now_s, waits):
     assert replace(PROBING, acked_round=acked_round).awaits_answer(now_s=now_s, pause_s=2) == waits
-
-
-@pytest.mark.parametrize(
-    ("size", "received", "busy_s", "after"),
-    [
-        (1, 1, 9, 2),
-        (4, 4, 1.5, 8),
-        (4, 4, 2, 4),
-        (4, 4, 4, 4),
-        (4, 4, 4.5, 2),
-        (4, 3, 3, 3),
-        (2, 1, 9, 1),
-    ],
-)
-def test_chunks_fit_the_link(size, received, busy_s, after):
-    progress = replace(PROBING, chunk_bytes=size * CHUNK_BYTES_MIN, round_trip_s=1, **SENDING)
-    progress.fit_chunks(40 + received * CHUNK_BYTES_MIN, now_s=2 + busy_s, busy_max_s=4)
-    assert progress.chunk_bytes == after * CHUNK_BYTES_MIN
 
 
 def test_a_candidate_has_two_steps_and_is_then_passed_over():
@@ -277,7 +258,7 @@ def test_only_terms_since_the_last_commit_and_the_start_count_as_failed(member):
 
 
 def test_a_new_connection_keeps_only_what_the_follower_has():
-    of_connection = {"pairs": True, "trusts_probe": True, "durable_sent": 9, "chunk_bytes": 10**6}
+    of_connection = {"pairs": True, "trusts_probe": True, "durable_sent": 9}
     progress = replace(PROBING, may_commit=9, **SENDING, **of_connection)
     progress.restart(30)
     fresh = {"mode": Mode.PROBE, "unanswered_since_s": None, "next_index": 6}

@@ -53,7 +53,7 @@ def test_an_answer_to_a_later_question_deposes_no_new_leader() -> None:
     assert bench.leaders() == ["a"]
 
 
-def test_an_answer_to_a_chunk_that_comes_twice_sends_one_chunk() -> None:
+def test_an_answer_to_a_chunk_that_comes_twice_counts_once() -> None:
     """Each repeated answer brought another chunk, whose answer was repeated too."""
     bench = RaftBench("a", "b", "c")
     bench.elect("a")
@@ -71,8 +71,9 @@ def test_an_answer_to_a_chunk_that_comes_twice_sends_one_chunk() -> None:
     bench["b"].receive(chunks[0])
     (answer,) = bench.take("snapshot_reply")
     bench["a"].receive(answer)
+    following = bench.on_the_way("snapshot", receiver="b")
     bench["a"].receive(answer)
-    (second,) = bench.on_the_way("snapshot", receiver="b")
-    assert second.message["offset"] == 4
+    assert bench.on_the_way("snapshot", receiver="b") == following
+    assert following[0].message["offset"] == 4
     bench.settle()
     assert bench["b"].raft.commit_index == last

@@ -6,12 +6,11 @@ import enum
 from dataclasses import dataclass, field
 
 from rendezvous_raft.replication.raft.log.snapshots import SnapshotFile
+from rendezvous_raft.replication.raft.rules.chunk_window import ChunkWindow
 
 NEVER_S = float("-inf")
 FIRST_INDEX = 2
 """The first entry that can be sent. Entry 1 is the common base of all logs."""
-CHUNK_BYTES_MIN = 8 * 1024
-"""The size of the first chunk of a snapshot, and of a repeated one."""
 LATE_S_MIN = 2.0
 """A member is late if it trails by this time, and by an election timeout. Shorter delays are common
 under load, and moving the member's callers would add to that load."""
@@ -67,7 +66,7 @@ class Progress:
     trusts_probe: bool = False
     """Whether entries follow the next probe without waiting for its answer."""
     unanswered_since_s: float | None = None
-    """When the leader sent the probe or chunk that is still unanswered; None if there is none."""
+    """When the leader sent its last probe or chunks; None if it awaits no answer."""
     unanswered_round: int = 0
     """The heartbeat round in which it sent that probe or chunk."""
     acked_round: int = 0
@@ -89,10 +88,8 @@ class Progress:
     leader takes newer ones in the meantime."""
     snapshot_offset: int = 0
     """How many bytes of the snapshot the follower has."""
-    chunk_bytes: int = CHUNK_BYTES_MIN
-    """The most that the next chunk may contain."""
-    round_trip_s: float = 0.0
-    """How long the answer to the latest chunk of the smallest size took."""
+    window: ChunkWindow = field(default_factory=ChunkWindow)
+    """The chunks in flight, which begin at `snapshot_offset`."""
     catching_up_s: float = NEVER_S
     """While a snapshot and the entries after it bring the follower up to date: when it last
     received something new."""
@@ -129,7 +126,6 @@ class Progress:
     def restart(self, last_index: int) -> None:
         """Begins to probe again, because messages in flight may have been lost."""
         self.mode, self.unanswered_since_s = Mode.PROBE, None
-        self.chunk_bytes = CHUNK_BYTES_MIN
         self.pairs, self.trusts_probe, self.durable_sent = False, False, 0
         sent_from = max(self.match_index + 1, FIRST_INDEX)
         self.next_index = sent_from if self.match_index else last_index + 1
@@ -172,35 +168,18 @@ class Progress:
 
     def installed(self, index: int, *, commit_index: int, now_s: float) -> None:
         """Records that a snapshot up to `index` replaced the follower's log."""
-        self.mode, self.chunk_bytes = Mode.STREAM, CHUNK_BYTES_MIN
+        self.mode = Mode.STREAM
+        self.window.reset()
         self.matched(index, commit_index=commit_index, now_s=now_s)
         # Entries that were sent before the install are gone with the old log.
         self.next_index = self.match_index + 1
-
-    def fit_chunks(self, offset: int, *, now_s: float, busy_max_s: float) -> None:
-        """Sizes the next chunk so that it keeps the link busy for less than `busy_max_s`.
-
-        Heartbeats wait behind a chunk. If the quorum needs this follower, a chunk that takes too
-        long ends the term, and the transfer with it.
-        """
-        if self.unanswered_since_s is None:
-            return
-        took_s = now_s - self.unanswered_since_s
-        if self.chunk_bytes == CHUNK_BYTES_MIN:
-            self.round_trip_s = took_s
-        busy_s = took_s - self.round_trip_s
-        size = min(offset - self.snapshot_offset, self.chunk_bytes)
-        if busy_s > busy_max_s:
-            size //= 2
-        elif busy_s < busy_max_s / 2:
-            size *= 2
-        self.chunk_bytes = max(size, CHUNK_BYTES_MIN)
 
     def snapshot_received(self, offset: int, *, now_s: float) -> None:
         """Records that the follower has the first `offset` bytes of the snapshot in transfer."""
         if not offset or self.snapshot is None or offset > self.snapshot.size_bytes:
             # It has nothing of this snapshot, so it can get the newest one.
             self.snapshot, offset = None, 0
+            self.window.reset()
         elif offset > self.snapshot_offset:
             self.catching_up_s = now_s
         self.snapshot_offset = offset
