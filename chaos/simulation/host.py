@@ -774,9 +774,10 @@ class Host:
 def _without_comparisons(process: Process) -> None:
     """Makes a process write what older releases write: no notes, lineage or commit index."""
     raft, engine = process.raft, cast("Any", process.engine)
-    raft._state._SyncObj__raftLog._no_op = b""  # noqa: SLF001 (a stand-in for an old member)
+    adapter = raft._state._SyncObj__raftLog  # noqa: SLF001
+    adapter._no_op = b""  # noqa: SLF001  # tidy: allow raft-state: imitates an old release
     engine._checks.look = lambda: None  # noqa: SLF001
-    raft.log.store_commit_index = lambda _index: None
+    raft.log.store_commit_index = lambda _: None  # tidy: allow raft-state: imitates an old release
     store = engine._store  # noqa: SLF001
     save = store.save_snapshot
     store.save_snapshot = lambda *arguments: save(*arguments[:-1])

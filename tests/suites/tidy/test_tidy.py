@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tidy import code_rules, core_rules, module_rules, text_rules
+from tidy import code_rules, core_rules, module_rules, raft_rules, text_rules
 from tidy.tree import Finding, Source, Tree
 
 Rule = Callable[[Tree], Iterator[Finding]]
@@ -36,6 +36,7 @@ RULES: dict[str, Rule] = {
     "unsafe-loading": code_rules.unsafe_loading,
     "impurity": core_rules.impurity,
     "set-order": core_rules.set_order,
+    "raft-state": raft_rules.raft_state,
     "design-documents": module_rules.design_documents,
     "dead-modules": module_rules.dead_modules,
     "import-circles": module_rules.import_circles,
@@ -142,6 +143,7 @@ PLANTED = [
     ("impurity", CORE, "x = hash('a')\n"),
     ("impurity", CORE, "xs.sort(key=id)\n"),
     ("impurity", "rendezvous_raft/types.py", "from uuid import uuid4\n"),
+    ("raft-state", NODE, "engine._raft.commit_index = 1\n"),
     ("design-documents", CORE, ""),
     ("dead-modules", NODE, "x = 1\n"),
     ("test-places", "tests/test_loose.py", ""),
@@ -233,6 +235,52 @@ def test_order_of_a_set_declared_in_another_file_is_found() -> None:
     declaration = Source("rendezvous_raft/core/model.py", "class A:\n    regions: set[str]\n")
     use = Source(CORE, "def f(a):\n    return list(a.regions)\n")
     assert [finding.path for finding in breaches("set-order", Tree.of(declaration, use))] == [CORE]
+
+
+RAFT_SCOPE = """
+from rendezvous_raft.replication.raft.rules.progress import Progress
+from rendezvous_raft.replication.raft.rules.raft import Raft
+def __init__(self, member: Raft):
+    self._member = member
+def f(self, raft, follower: Progress | None):
+    """
+
+
+@pytest.mark.parametrize("path", [NODE, "chaos/example.py"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "raft.last_applied += 1",
+        "x, self._member.installing = 1, True",
+        "raft.progress['b'].match_index = 1",
+        "del raft.join_requests['b']",
+        "raft.join_requests.clear()",
+        "raft.log.truncate_from(1)",
+        "self._journal.store_commit_index(1)",
+        "follower.rejected(1)",
+        "lag, x = raft.lag, 1; lag.applying.is_late = True",
+        "for _, one in sorted(raft.progress.items()): one.window.reset()",
+        "if one := raft.progress.get('b'): one.pairs = True",
+        "setattr(raft, 'commit_index', 1)",
+        "vars(raft).update(commit_index=1)",
+        "other = cast('Any', Raft()); other.commit_index = 1",
+    ],
+)
+def test_a_change_of_the_raft_state_is_found(path: str, statement: str) -> None:
+    assert len(breaches("raft-state", Tree.of(Source(path, RAFT_SCOPE + statement)))) == 1
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "self._raft = raft; raft.store_commit_index()",
+        "index = raft.commit_index; index += raft.log.durable_index()",
+        "names = list(raft.peers); names.append('a')",
+        "self.seen[raft.name] = follower.match_index",
+    ],
+)
+def test_a_transition_or_a_read_of_the_raft_state_is_left_alone(statement: str) -> None:
+    assert not breaches("raft-state", Tree.of(Source(NODE, RAFT_SCOPE + statement)))
 
 
 # (rule, path, innocent text): what a rule must not complain about.
