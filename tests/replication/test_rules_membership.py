@@ -19,7 +19,7 @@ from rendezvous_raft.replication.codec import COMMAND_VERSION
 from rendezvous_raft.replication.raft.log.durable_log import DiskFull, StorageError
 from rendezvous_raft.replication.raft.log.metadata import Birth
 from rendezvous_raft.replication.raft.member_changes import change_members, membership_after
-from rendezvous_raft.replication.raft.rules.raft import Addresses
+from rendezvous_raft.replication.raft.rules.peer_directory import Addresses
 from rendezvous_raft.types import NodeName, Region, Standing
 
 
@@ -385,22 +385,22 @@ def test_nothing_is_kept_of_strangers_that_are_gone(bench: RaftBench) -> None:
         leader.peer_greeted(NodeName(f"g{number}"), Birth(number + 100))
         leader.peer_lost(NodeName(f"g{number}"))
     leader.peer_lost(NodeName("b"))
-    assert sorted(leader.directories) == ["b", "c"]
-    assert sorted(leader._command_versions) == ["c"]
+    assert sorted(leader.directory.births) == ["b", "c"]
+    assert [leader.directory.command_version(name) for name in "bc"] == [1, COMMAND_VERSION]
 
 
 def test_nothing_is_kept_of_members_that_are_gone(bench: RaftBench) -> None:
     add(bench, "d")
     bench.begin_anew("d", 44)
     bench.live(3)
-    assert "d" in bench["a"].raft.directories
+    assert "d" in bench["a"].raft.directory.births
     bench.cut("d")
     leader = bench["a"].raft
     leader.propose_membership(leader.membership.without("d"))
     bench.settle()
     for name in ("a", "b", "c"):
-        assert "d" not in bench[name].raft.directories
-        assert "d" not in bench[name].raft._command_versions
+        assert "d" not in bench[name].raft.directory.births
+        assert bench[name].raft.directory.command_version("d") == 1
 
 
 @pytest.mark.parametrize(

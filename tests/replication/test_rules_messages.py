@@ -10,8 +10,8 @@ from bench_members import elected, message, newcomer, sent, started
 from chaos.benches.raft_bench import RaftBench
 from rendezvous_raft.replication.raft.log.metadata import Birth
 from rendezvous_raft.replication.raft.log.payloads import COMMANDS, MEMBERSHIP, encode_membership
+from rendezvous_raft.replication.raft.rules.peer_directory import Addresses
 from rendezvous_raft.replication.raft.rules.progress import Mode
-from rendezvous_raft.replication.raft.rules.raft import Addresses
 from rendezvous_raft.types import Role, Standing
 
 X = COMMANDS + b"x"

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.benches.raft_bench import RaftBench
 from rendezvous_raft.replication.raft.links.messages import FrameError
-from rendezvous_raft.replication.raft.rules.raft import Addresses
+from rendezvous_raft.replication.raft.rules.peer_directory import Addresses
 
 REPLY = {
     "type": "append_reply",
@@ -196,9 +196,13 @@ def test_requests_for_the_leader_need_an_open_link_with_room(bench):
         ("b", True, "", False),
     ):
         raft, bench[name].links.full = bench[name].raft, is_full
-        raft.ask_to_hurry()
+        bench[raft.name].clients.ask_to_hurry()
         assert "".join(one.receiver for one in bench.take("hurry")) == hurried
-        assert raft.report_parked(["r"]) == raft.forward(b"o", 1, b"x") == is_sent
+        assert (
+            bench[raft.name].clients.report_parked(["r"])
+            == bench[raft.name].clients.forward(1, b"x")
+            == is_sent
+        )
         assert raft.request_read(1) == (name == "b")
 
 
@@ -237,16 +241,22 @@ def test_what_a_peer_has_said_ends_with_its_connection(bench):
     bench["b"].raft.knows_identities("a")
     bench["b"].raft.send_presence("a", addresses, 4)
     raft.receive("b", bench.take("presence")[0].message)
-    assert (raft.addresses["b"], bench["a"].epochs["b"], raft.has_member_news) == (
+    assert (raft.directory.addresses["b"], bench["a"].epochs["b"], raft.has_member_news) == (
         addresses,
         4,
         True,
     )
-    assert raft.hears_seat_of(seat)
-    assert not raft.hears_seat_of(replace(seat, incarnation=9))
+    assert raft.directory.hears_seat_of(seat)
+    assert not raft.directory.hears_seat_of(replace(seat, incarnation=9))
     raft.peer_lost("b")
-    assert not any([raft.hears_seat_of(seat), raft.can_write_identity(), "b" in raft.addresses])
-    assert (raft.command_version(), "b" in raft.directories) == (1, True)
+    assert not any(
+        [
+            raft.directory.hears_seat_of(seat),
+            raft.directory.reads_identities("b"),
+            "b" in raft.directory.addresses,
+        ]
+    )
+    assert (raft.command_version(), "b" in raft.directory.births) == (1, True)
     for is_news in True, False:
         raft.has_member_news = False
         raft.knows_identities("b")
@@ -290,7 +300,7 @@ def test_a_transfer_holds_the_log_until_it_stalls_or_is_abandoned(bench):
 
 
 def test_a_member_that_has_not_greeted_yet_is_taken_to_hold_its_seat(bench):
-    (raft := bench["a"].raft).directories.clear()
+    (raft := bench["a"].raft).directory.births.clear()
     assert raft.is_reachable("b")
 
 

@@ -154,7 +154,7 @@ def test_f10_a_read_of_an_earlier_life_answers_no_later_one(bench: RaftBench) ->
 
 
 def test_f15_a_follower_forwards_to_the_leader(bench: RaftBench) -> None:
-    assert bench["b"].raft.forward(b"o", 1, b"y")
+    assert bench["b"].clients.forward(1, b"y")
     bench.settle()
     assert [member.applied for member in bench] == [[b"x", b"y"]] * 3
     assert bench["b"].refused == []
@@ -162,12 +162,12 @@ def test_f15_a_follower_forwards_to_the_leader(bench: RaftBench) -> None:
 
 def test_f15_what_cannot_be_sent_is_not_taken(bench: RaftBench) -> None:
     bench["b"].links.full = True
-    assert not bench["b"].raft.forward(b"o", 1, b"y")
+    assert not bench["b"].clients.forward(1, b"y")
     bench["b"].links.full = False
     bench.cut("b")
-    assert not bench["b"].raft.forward(b"o", 1, b"y")
+    assert not bench["b"].clients.forward(1, b"y")
     bench.live(2)
-    assert not bench["b"].raft.forward(b"o", 1, b"y")
+    assert not bench["b"].clients.forward(1, b"y")
     assert bench.letters == []
 
 
@@ -180,7 +180,7 @@ def test_f15_who_does_not_lead_refuses_definitely(bench: RaftBench) -> None:
 
 
 def test_f15_a_leader_that_stepped_down_refuses(bench: RaftBench) -> None:
-    assert bench["b"].raft.forward(b"o", 5, b"y")
+    assert bench["b"].clients.forward(5, b"y")
     (letter,) = bench.take("forward")
     bench["a"].raft._become_follower(1, None)
     bench.deliver(letter)
@@ -190,7 +190,7 @@ def test_f15_a_leader_that_stepped_down_refuses(bench: RaftBench) -> None:
 
 def test_f15_a_leader_whose_disk_is_full_refuses(bench: RaftBench) -> None:
     bench["a"].store.read_only = "full"
-    assert bench["b"].raft.forward(b"o", 5, b"y")
+    assert bench["b"].clients.forward(5, b"y")
     bench.settle()
     assert bench["b"].refused == [5]
     assert bench["a"].raft.log.last_index() == 3
@@ -198,7 +198,7 @@ def test_f15_a_leader_whose_disk_is_full_refuses(bench: RaftBench) -> None:
 
 def test_f15_a_leader_that_hands_over_refuses(bench: RaftBench) -> None:
     bench["a"].raft.successor = B
-    assert bench["b"].raft.forward(b"o", 5, b"y")
+    assert bench["b"].clients.forward(5, b"y")
     bench.settle()
     assert bench["b"].refused == [5]
     assert bench["a"].raft.log.last_index() == 3
@@ -206,11 +206,11 @@ def test_f15_a_leader_that_hands_over_refuses(bench: RaftBench) -> None:
 
 def test_hints_of_parked_requests_reach_the_leader(bench: RaftBench) -> None:
     # semantics: 5.2
-    bench["b"].raft.report_parked(["r1", "r2"])
+    bench["b"].clients.report_parked(["r1", "r2"])
     bench.settle()
     assert bench["a"].parked == {"b": ("r1", "r2")}
     bench.cut("b")
-    bench["b"].raft.report_parked(["r4"])
+    bench["b"].clients.report_parked(["r4"])
     assert bench.letters == []
 
 

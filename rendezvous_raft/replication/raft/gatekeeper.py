@@ -191,7 +191,7 @@ class Gatekeeper:
             return
         for member in raft.membership.members:
             is_added = not member.incarnation and member.standing is not Standing.VOTER
-            if is_added and member.name in raft.directories and member.name != raft.leader:
+            if is_added and member.name in raft.directory.births and member.name != raft.leader:
                 self._unseated.append(member.name)
                 if member.name in earlier:
                     refuse(member.name, f"{member.name} has no seat yet, and must connect again")
@@ -229,7 +229,7 @@ class Gatekeeper:
             # A current leader holds its seat, whatever the log of this node says. The connection
             # of the earlier directory may be half-open.
             leads = has_log and caller.leader_term >= self._raft.term > 0
-            if member.incarnation and self._raft.hears_seat_of(member) and not leads:
+            if member.incarnation and self._raft.directory.hears_seat_of(member) and not leads:
                 raise FrameError(f"another data directory holds the seat of {caller.name}")
             if member.incarnation or member.standing is not Standing.VOTER:
                 self._let_leader_know(caller)
@@ -287,7 +287,7 @@ class Gatekeeper:
 
     def presence(self, peer: NodeName, counter: int) -> None:
         """Handles a new epoch of a connected member."""
-        birth = self._raft.directories.get(peer)
+        birth = self._raft.directory.births.get(peer)
         if birth is not None:
             known = dict(self._store.metadata.heard).get(birth.incarnation, NO_EPOCH)
             if counter > known.counter:

@@ -23,8 +23,6 @@ class Condition:
     disk_failed: bool = False
     not_a_member: bool = False
     """Whether the leader said that it does not know this node."""
-    lost_seat: str | None = None
-    """Why its data directory had to give up the member's seat."""
     needless_elections: int = 0
     """Elections that this node started although its leader was reachable."""
     diverged: str | None = None

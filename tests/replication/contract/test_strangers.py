@@ -129,7 +129,7 @@ async def test_forwarded_commands_that_halt_every_node_reach_no_log(
     cluster: RaftCluster, payload: bytes
 ) -> None:
     leader, follower = await cluster.leader(), (await cluster.followers())[0]
-    follower._raft.forward(b"origin", 1, payload)
+    follower._relay.forward(1, payload)
     await until(lambda: leader._links.refusals > 0, "a refusal")
     await follower.propose(branch("b1"), deadline_s=soon_s())
     await cluster.converged()

@@ -16,14 +16,15 @@ from chaos.simulation import host
 from chaos.simulation.profile import Profile
 from chaos.simulation.two_histories import TwoHistories
 from chaos.simulation.world import World
-from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.founding import Founding
 from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
 from rendezvous_raft.replication.raft.links.greetings import Greeting
 from rendezvous_raft.replication.raft.log.directory import BASE
 from rendezvous_raft.replication.raft.log.metadata import Epoch
 from rendezvous_raft.replication.raft.rules.journal import Journal
+from rendezvous_raft.replication.raft.rules.peer_directory import PeerDirectory
 from rendezvous_raft.replication.raft.rules.raft import Raft
+from rendezvous_raft.replication.raft.seat import Seat
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.replication.raft.tools import new_cluster
 from rendezvous_raft.replication.raft.tools.new_cluster import NewCluster, SavedState
@@ -155,16 +156,16 @@ def one_of_two_members_checks_its_callers(patch: pytest.MonkeyPatch) -> None:
 
 def an_empty_log_follows_the_settings(patch: pytest.MonkeyPatch) -> None:
     """After a restart, the settings decide who the members are until the log names some."""
-    original = RaftReplicator._restore
+    original = Seat.restore
 
-    def restore(self: Any) -> Journal:
-        journal = original(self)
+    def restore(self: Any, snapshots: Any) -> None:
+        original(self, snapshots)
+        journal = self.journal
         index, members = journal._memberships[0]
         if members.identity and journal.base_index == BASE[0]:
             journal._memberships[0] = index, replace(self._listed, identity=members.identity)
-        return journal
 
-    patch.setattr(RaftReplicator, "_restore", restore)
+    patch.setattr(Seat, "restore", restore)
 
 
 def a_log_may_go_back(patch: pytest.MonkeyPatch) -> None:
@@ -184,7 +185,7 @@ def a_restart_forgets_what_was_committed(patch: pytest.MonkeyPatch) -> None:
 
 def every_directory_counts(patch: pytest.MonkeyPatch) -> None:
     """Messages count for a member although they come from another directory."""
-    patch.setattr(Raft, "is_current_directory", lambda self, member: True)
+    patch.setattr(PeerDirectory, "holds_seat", lambda self, member: True)
 
 
 def a_recovered_cluster_keeps_its_identity(patch: pytest.MonkeyPatch) -> None:

@@ -381,7 +381,7 @@ def _count_refusals(host: Host) -> list[dict[str, Any]]:
 def test_who_comes_back_under_load_catches_up(back_s: float) -> None:
     """Snapshots that are taken during a transfer must not restart it."""
     policy = SnapshotPolicy(20, entries_kept=0, chunk_bytes=100)
-    with cluster(snapshots=policy, delay_s=0.005) as world:
+    with cluster(snapshots=policy, delay_s=0.03) as world:
         leader, (away, _) = world.leader(), followers(world)
         tried = write(world, leader, 120)
         world.advance(1.0)
@@ -414,7 +414,7 @@ def test_a_leader_that_was_only_silent_gets_no_second_copy() -> None:
 
 def test_a_member_reports_that_it_catches_up_until_it_has_its_snapshot() -> None:
     policy = SnapshotPolicy(20, entries_kept=0, chunk_bytes=100)
-    with cluster(snapshots=policy, delay_s=0.02) as world:
+    with cluster(snapshots=policy, delay_s=0.04) as world:
         leader, (away, _) = world.leader(), followers(world)
         away.kill(power=False)
         write(world, leader, 120)

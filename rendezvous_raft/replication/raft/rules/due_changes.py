@@ -73,7 +73,7 @@ def _let_in(raft: Raft) -> Membership | None:
 
 def _with_founding_directories(raft: Raft) -> Membership | None:
     """Names the founding directories that are known by now. They remember all their votes."""
-    directories = {**raft.directories, raft.name: raft.birth}
+    directories = {**raft.directory.births, raft.name: raft.birth}
     known = {
         member.name: directories[member.name].incarnation
         for member in raft.membership.members
@@ -96,9 +96,9 @@ def _promoted(raft: Raft) -> Membership | None:
 def _moved(raft: Raft) -> Membership | None:
     """Records where connected members are now, which their settings say."""
     moved = [
-        replace(member, **raft.addresses[member.name]._asdict())
+        replace(member, **raft.directory.addresses[member.name]._asdict())
         for member in raft.membership.members
-        if member.name in raft.addresses
+        if member.name in raft.directory.addresses
     ]
     membership = raft.membership.with_members(moved)
     return None if membership == raft.membership else membership
@@ -106,7 +106,7 @@ def _moved(raft: Raft) -> Membership | None:
 
 def _with_identity(raft: Raft) -> Membership | None:
     """Gives the cluster an identity if it has none and every member can read one."""
-    if raft.membership.identity or not raft.can_write_identity():
+    if raft.membership.identity or not all(map(raft.directory.reads_identities, raft.peers)):
         return None
     return replace(raft.membership, identity=raft.rng.getrandbits(64) or 1)
 
@@ -116,7 +116,7 @@ def _has_caught_up(raft: Raft, member: MemberConfig) -> bool:
 
     A round replicates everything that the leader's log had when the round began.
     """
-    birth = raft.directories.get(member.name)
+    birth = raft.directory.births.get(member.name)
     if birth is None or birth.incarnation != member.incarnation or not member.incarnation:
         return False
     progress, now_s = raft.progress[member.name], raft.clock()
