@@ -136,7 +136,11 @@ class Patcher(ABC):
                 # A wrapper of wrapt, as OpenTelemetry has them, finds its instance only when bound.
                 is_proxy = isinstance(owner, type) and hasattr(original, "_self_wrapper")
                 function = getattr(owner, name) if is_proxy else original
-                patch = self._patch(function, hook, adapter.patches)
+                patch: Any
+                if isinstance(original, classmethod):
+                    patch = classmethod(self._patch(_unbound(original), hook, adapter.patches))
+                else:
+                    patch = self._patch(function, hook, adapter.patches)
                 setattr(owner, name, patch)
                 adapter.patches.append((owner, name, patch, original))
         except BaseException:
@@ -292,6 +296,15 @@ def check_hooks(hooks: Iterable[tuple[Any, str, Hook]]) -> None:
     for owner, name, hook in hooks:
         if obstacle := _obstacle(owner, name, hook):
             raise RuntimeError(f"nothing was instrumented: {obstacle}")
+
+
+def _unbound(method: Any) -> Hook:
+    """Returns a class method as a function that takes the class. It keeps a wrapper of wrapt."""
+
+    def call(kind: type, /, *arguments: Any, **options: Any) -> Any:
+        return method.__get__(None, kind)(*arguments, **options)
+
+    return signatures.looking_like(method.__func__, call)
 
 
 def _check_library(library: Library) -> None:

@@ -45,7 +45,7 @@ async def wait_for_login(
         return True
     peers, deadline_s = _resolve_in_background(host, port), began_s + timeout_s
     while not await _ends_within(login, deadline_s - clock.monotonic()):
-        deadline_s = timeout_s + min(_last_answer_of(peers), began_s + EXTENSION_S_MAX)
+        deadline_s = timeout_s + min(last_answer_of(peers), began_s + EXTENSION_S_MAX)
         if clock.monotonic() >= deadline_s:
             return login.done()
     return True
@@ -84,7 +84,7 @@ def _resolve_in_background(host: str, port: int) -> Collection[object]:
     return peers
 
 
-def _last_answer_of(peers: Collection[object]) -> float:
+def last_answer_of(peers: Collection[object]) -> float:
     """Returns the latest `last_answer_s` of this process's connections to these addresses."""
     latest_s = -math.inf
     if sys.platform == "linux":

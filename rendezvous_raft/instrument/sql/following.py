@@ -262,6 +262,29 @@ def is_named_as_replica(rule: Rule, server: Address) -> bool:
     return {pair.index(place) for pair in _pairs_of(rule) if place in pair} == {1}
 
 
+def allowed_by_pairs(
+    rule: Rule, replica: Address, servers: Sequence[Address], *, is_mysql: bool
+) -> list[Address]:
+    """Returns those of the servers that the rule's `pairs` do not exclude as a replica's primary.
+
+    Two named servers belong together only if they descend from one primary. Either may have been
+    promoted since. Copies of MySQL can share every id, so there the named primary also excludes
+    all servers that no pair names.
+    """
+    pairs = _pairs_of(rule)
+
+    def lineage(server: Address) -> set[str]:
+        found = set(_plain(f"{server.host}:{server.port}")) & {one for two in pairs for one in two}
+        while more := {first for first, second in pairs if second in found} - found:
+            found |= more
+        return found
+
+    if not (own := lineage(replica)):
+        return list(servers)
+    is_strict = is_mysql and any(is_named(rule, primary=one, replica=replica) for one in servers)
+    return [one for one in servers if own & (theirs := lineage(one)) or not (theirs or is_strict)]
+
+
 def _pairs_of(rule: Rule) -> list[list[str]]:
     return [_plain(*pair) for pair in rule.pairs] if isinstance(rule, SqlRule) else []
 

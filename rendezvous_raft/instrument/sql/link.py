@@ -62,6 +62,12 @@ class Address(NamedTuple):
         return f"{self.host}:{self.port}/{self.database}"
 
     @property
+    def place(self) -> str:
+        """`host:port`, with one name for all ways to this machine. Its databases share limits."""
+        is_local = self.host in {"", "127.0.0.1", "::1"} or self.host[0] == "/"
+        return f"{'localhost' if is_local else self.host.lower()}:{self.port}"
+
+    @property
     def user(self) -> str:
         """The name with which a connection has logged in."""
         return self.role.partition(" ")[0]

@@ -34,6 +34,7 @@ from rendezvous_raft.instrument.sql.factories import (
     Factory,
     Misfit,
     RepeatedCall,
+    Target,
     check_fit,
     factories_of,
     is_refusal,
@@ -48,6 +49,7 @@ from rendezvous_raft.instrument.sql.link import Address, Link, Peer, Status
 from rendezvous_raft.instrument.sql.lookout import Lookout
 from rendezvous_raft.instrument.sql.moved_cursor import Result
 from rendezvous_raft.instrument.sql.primaries import Route, Visit
+from rendezvous_raft.instrument.sql.room import NO_ROOM, NoRoom, is_full
 from rendezvous_raft.instrument.sql.settings import (
     BEGIN,
     Different,
@@ -56,7 +58,8 @@ from rendezvous_raft.instrument.sql.settings import (
 )
 from rendezvous_raft.instrument.sql.statements import Step
 from rendezvous_raft.instrument.sql.tracked import Owner
-from rendezvous_raft.instrument.sql.twins import Twin, twins
+from rendezvous_raft.instrument.sql.twin import Twin
+from rendezvous_raft.instrument.sql.twins import is_retired, twins
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
@@ -76,7 +79,7 @@ NO_PROOF = "nothing shows that the replica follows it"
 NO_LOGIN = "The replica's user must be able to log in there"
 NO_ROUTE = (
     "the process knows of no other server. Add the primary to its databases or engines, and to the"
-    " rule's `servers`"
+    " rule's `servers`, and check the rule's `pairs`"
 )
 NO_REPLICA = (
     "the server is a logical subscriber, or follows no primary. Raise the rule's `timeout`, or send"
@@ -152,6 +155,8 @@ class Move:
         self._tracked = owner.tracked(link)
         self._aside = _aside(owner, link)
         self._settings: PostgresSettings | MysqlSettings | None = None
+        self._check = ""
+        """See `PostgresSettings.check_for`."""
         self._replica: Replica | None = None
         """What the replica has said during the current attempt, if it was asked."""
         self._chosen: tuple[Twin, Route, Rule] | None = None
@@ -211,6 +216,8 @@ class Move:
             if not (is_lost or twin.has_expired) and (
                 _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
             ):
+                if self._check and twin.link.dialect.is_mysql:  # No rollback undoes a variable.
+                    twin.retires_s = 0.0
                 await self._release(twin, route, rolls_back=True, is_wrapped=lookout.is_wrapped)
                 raise
             # The message of a query's error can quote the application's data.
@@ -227,7 +234,7 @@ class Move:
                 raise result.refusal
             return result
         if twin.has_expired:
-            if not twin.is_blocked and route.answered_s < began_s:
+            if not (twin.is_blocked or twin.has_yielded) and route.answered_s < began_s:
                 self._avoid(twin.address)
         elif is_outdated and may_repeat and clock.monotonic() < began_s + ATTEMPT_S_MIN:
             twins.close_idle(twin.address)  # That happened while they were idle.
@@ -239,10 +246,11 @@ class Move:
 
     async def _read(self, twin: Twin, send: Send, *, streams: bool) -> Result:
         """Runs the query. One that changes a setting belongs on the application's connection."""
-        assert self._settings is not None  # noqa: S101 - see `_examine`
-        link, check = twin.link, self._settings.check_for(self._statement)
+        link, check = twin.link, self._check
+        if link.dialect.is_mysql:
+            twin.checked = check, []
         # A commit would hide a local setting, and make the server compute all rows of a cursor.
-        if (check or streams) and twin.transaction is None:
+        elif (check or streams) and twin.transaction is None:
             await link.run(BEGIN)
             self._note_transaction(twin)
         if check and not (twin.checked and twin.checked[0] == check):
@@ -253,7 +261,7 @@ class Move:
             if link.status() is Status.READY:
                 await self._link.adopt_diagnostics(link)
         if check and twin.checked != (check, await link.run(check)):
-            raise Different("a function of the query changes a setting")
+            raise Different("a function of the query changes a setting or a variable")
         return result
 
     async def _wait(self, move: Callable[..., Awaitable[bool]]) -> Sequence[Rule]:
@@ -335,10 +343,10 @@ class Move:
             one = given._replace(database=own.database) if is_mysql else given
             if one.server != own.server:
                 addresses.setdefault(one.server, one)
+        served = [one for one in addresses.values() if rule in self._owner.rules_of(one.server)]
         routes = {
             one: known.get((own, one)) or known.setdefault((own, one), Route())
-            for server, one in addresses.items()
-            if rule in self._owner.rules_of(server)
+            for one in following.allowed_by_pairs(rule, own, served, is_mysql=is_mysql)
         }
 
         def rank(one: Address) -> tuple[float, bool, bool, bool]:
@@ -375,7 +383,14 @@ class Move:
                 known.settings = None
             known.settings_key = key
         self._settings = known.settings
-        return known.settings is not None
+        if known.settings is None:
+            return False
+        try:
+            self._check = await known.settings.check_for(self._aside, self._statement)
+        except Different as error:
+            _warn_once(self._tracked.address.server, str(error))
+            return False
+        return True
 
     async def _ask_replica(self, rule: Rule) -> Replica | None:
         if self._replica is None:
@@ -389,7 +404,12 @@ class Move:
             replica = await self._ask_replica(rule)
             if replica is None or not replica.is_promising(route.proof):
                 return False
-        if (twin := await self._take(address, visit)) is None:
+        try:
+            twin = await self._take(address, visit)
+        except NoRoom:
+            self._note_no_room(address, route)
+            return False
+        if twin is None:
             route.cause = f"{address.server}: all our connections to it are busy"
             return False
         began_s = clock.monotonic()
@@ -405,8 +425,12 @@ class Move:
             was_lost = not (twin.is_new or is_timeout) and twin.link.status() is Status.LOST
             self._give_up(twin, route, error)
             # Neither an idle twin that was lost nor one too many says anything about the others.
-            if was_lost or (not (twin.is_admitted or is_timeout) and twins.do_without(twin)):
+            is_refused = not (twin.is_admitted or is_timeout)
+            if was_lost or (is_refused and twins.do_without(twin, is_full=is_full(error))):
                 return await self._try(rule, address, route)
+            if is_full(error):
+                self._note_no_room(address, route)
+                return False
             # A request with little time left says nothing about a server that answers others.
             if not (is_timeout and route.answered_s > began_s):
                 route.factory = None
@@ -428,14 +452,19 @@ class Move:
 
     async def _take(self, address: Address, visit: Visit) -> Twin | None:
         """Step 1. Waits for a twin if the server has no room for another one."""
-        link, peer, until_s = self._link, self._tracked.peer, clock.monotonic() + QUEUE_S
+        link, peer, began_s = self._link, self._tracked.peer, clock.monotonic()
         assert self._settings is not None  # noqa: S101 - see `_examine`
-        kind = self._tracked.address, link.options(), self._settings.kind
+        kind = (
+            self._tracked.address,
+            link.options(),
+            link.of_driver().startup(),
+            self._settings.kind,
+        )
         state = self._state(in_transaction=address.server in self._owner.pooled)
-        while not (
-            twin := twins.take(address, kind, is_async=link.is_async, state=state, user=peer)
-        ):
-            if (now_s := clock.monotonic()) >= min(until_s, self._deadline_s):
+        take = partial(twins.take, address, kind, is_async=link.is_async, state=state, user=peer)
+        account = self._tracked.address.user
+        while not (twin := take(account=account, waited_s=clock.monotonic() - began_s)):
+            if (now_s := clock.monotonic()) >= min(began_s + QUEUE_S, self._deadline_s):
                 if now_s >= self._deadline_s:
                     visit.given_up_until_s = now_s + RENEWAL_S
                 return None
@@ -457,11 +486,17 @@ class Move:
         """Opens a new twin with the first factory that makes a fitting connection."""
         errors: list[Exception] = []
         refused: set[str] = set()
-        for factory in self._factories_for(twin.address, route):
+        unfit, key = self._owner.unfit_until_s, (self._tracked.address, twin.address)
+
+        def keep(late: Twin) -> None:
+            twins.keep_late(late)
+            unfit.pop(key, None)
+
+        for factory in self._factories_for(twin.address, twin.factory or route.factory):
             if factory.user in refused:
                 continue
             try:
-                await twin.open(partial(factory.open, twin.address), self._step_s())
+                await twin.open(Target(twin.address, factory), self._step_s(), keep)
             except TimeoutError:
                 raise
             except Exception as error:  # noqa: BLE001 - the application's code can raise anything
@@ -478,12 +513,15 @@ class Move:
                 errors.append(error)
                 twin.close()
             else:
-                twin.is_admitted, route.answered_s, route.factory = True, clock.monotonic(), factory
+                route.answered_s, route.factory = clock.monotonic(), factory
+                twins.admit(twin)
                 return
+        if any(map(is_full, errors)):
+            raise NoRoom(NO_ROOM)
         cause = next(filter(is_refusal, errors), errors[0] if errors else "no factory leads there")
         raise Different(str(cause).partition("\n")[0] + f". {NO_LOGIN}")
 
-    def _factories_for(self, address: Address, route: Route) -> list[Factory]:
+    def _factories_for(self, address: Address, last: Factory | None) -> list[Factory]:
         """Returns the ways to a server, the best one first.
 
         The server's own factory knows best how to reach it, but may log in as another user. Then it
@@ -500,7 +538,7 @@ class Move:
         is_unknown = not address.host and any(one.is_opaque for one in theirs)
         ours = [] if is_unknown or address.server == own.server else factories_of(link, own)
         others = [one for one in theirs if one.user != own.user]
-        return sorted(dict.fromkeys([*alike, *ours, *others]), key=lambda one: one != route.factory)
+        return sorted(dict.fromkeys([*alike, *ours, *others]), key=lambda one: one != last)
 
     async def _admit(self, twin: Twin, factory: Factory) -> None:
         """Examines a new twin. Raises `Misfit`, `Different`, or the error of the driver."""
@@ -575,7 +613,7 @@ class Move:
         self, twin: Twin, route: Route, *, rolls_back: bool = False, is_wrapped: bool = False
     ) -> None:
         """Gives a twin back. The request's next read may join its transaction."""
-        rolls_back |= clock.monotonic() >= min(twin.began_s + TRANSACTION_S_MAX, twin.retires_s)
+        rolls_back |= clock.monotonic() >= twin.began_s + TRANSACTION_S_MAX or is_retired(twin)
         try:
             if is_wrapped or (rolls_back and twin.transaction is not None):
                 with twin.within(ATTEMPT_S_MIN):
@@ -594,11 +632,19 @@ class Move:
     def _avoid(self, address: Address) -> None:
         self._owner.unfit_until_s[self._tracked.address, address] = clock.monotonic() + UNFIT_S
 
+    def _note_no_room(self, address: Address, route: Route) -> None:
+        route.cause = f"{address.server}: {NO_ROOM}"
+        _warn_once(self._tracked.address.server, route.cause)
+
     def _give_up(self, twin: Twin, route: Route, error: BaseException) -> None:
         twins.discard(twin)
         cause = str(error).partition("\n")[0]
         if _is_timeout(twin, error):
             cause = "it has not answered within the time that the request had left"
+            if twin.has_yielded:
+                cause = NO_ROOM
+            elif twin.address.server in self._owner.pooled:
+                cause += ". Its pooler may have no free connection"
             route.visit(_request()).given_up_until_s = clock.monotonic() + RENEWAL_S
         route.cause = f"{twin.address.server}: {cause}"
 

@@ -6,21 +6,24 @@ second connection asks the primary, at growing intervals, whether it still works
 yes extends the twin's time limit. A query that ends before the first question costs nothing.
 
 The intervals grow over all queries of a request, so a report with many slow queries asks no more
-often than one long query does.
+often than one long query does. A server that is too full for the question needs the twin's
+connection, so the query is given up.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
+import math
 from collections.abc import Generator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from rendezvous_raft.instrument.sql.primaries import Visit
-from rendezvous_raft.instrument.sql.twins import Limit, Twin, unpatched
+from rendezvous_raft.instrument.sql.room import CHECK_S, SMALL_LIMIT, is_full
+from rendezvous_raft.instrument.sql.twin import Limit, Twin, is_in_login, unpatched
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import silence
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import run_now
 
@@ -40,8 +43,6 @@ WHERE pid = {backend} AND (wait_event IS DISTINCT FROM 'ClientRead'
 _MYSQL = """SELECT IF(state LIKE 'Waiting for%lock', '1', '0') FROM information_schema.processlist
 WHERE IF({backend}, id = {backend}, id <> CONNECTION_ID() AND command = 'Query')
   AND (command <> 'Sleep' OR time + 1 <= {step_s})"""
-_is_full = re.compile(r"(?i)too many c|connection slots|max_(user_|client_)?conn").search
-"""Finds the refusal of a server that is alive. libpq has no code for the error of a login."""
 
 
 @contextmanager
@@ -56,10 +57,11 @@ def while_working(twin: Twin, visit: Visit, *, deadline_s: float, step_s: float)
     """
     now_s = clock.monotonic()
     answer_s = step_s * (POOLED_ANSWER_STEPS if twin.is_pooled else ANSWER_STEPS)
-    first_s = max(deadline_s - now_s - answer_s, step_s, _pause_s(visit.worked_s))
+    first_s = max(deadline_s - now_s - answer_s, _pause_s(visit.worked_s))
+    first_s = max(min(first_s, _interval_s_max(twin)), step_s)
     with twin.within(first_s + answer_s) as limit:
         questions = _Questions(twin, limit, now_s - visit.worked_s, deadline_s, step_s, answer_s)
-        limit.alarm = now_s + first_s, questions.start
+        limit.silence_s, limit.alarm = 0.0, (now_s + first_s, questions.start)
         try:
             yield
             visit.worked_s += clock.monotonic() - now_s
@@ -71,6 +73,13 @@ def while_working(twin: Twin, visit: Visit, *, deadline_s: float, step_s: float)
 
 def _pause_s(worked_s: float) -> float:
     return min(GROWTH * worked_s, INTERVAL_S_MAX)
+
+
+def _interval_s_max(twin: Twin) -> float:
+    """Returns how soon a query has to notice that its server is full."""
+    room = twin.room
+    may_fill = not room.is_pooled and (room.is_tight or room.limit <= SMALL_LIMIT)
+    return CHECK_S if may_fill else math.inf
 
 
 @dataclass(slots=True)
@@ -87,20 +96,29 @@ class _Questions:
     in_flight: Future[None] | None = None
 
     def start(self) -> None:
+        if self.twin.room.login_s > self.step_s:
+            self.limit.alarm = clock.monotonic() + self.step_s, self._allow_for_distance
         if self.twin.loop is not None:
             self.in_flight = asyncio.run_coroutine_threadsafe(self._extend(), self.twin.loop)
         else:
             unpatched("start_new_thread")(run_now, (self._extend(),))
+
+    def _allow_for_distance(self) -> None:
+        """Gives the question's login its usual time, if the server is answering the process."""
+        if silence.last_answer_of({self.limit.peer}) > clock.monotonic() - self.step_s:
+            self.limit.deadline_s += self.twin.room.login_s + self.step_s
 
     async def _extend(self) -> None:
         try:
             with suppress():
                 is_working = await self._ask()
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-            is_working = bool(_is_full(str(error)))
+            is_working = False
+            if is_full(error):
+                self.twin.interrupt()
         now_s = clock.monotonic()
         if is_working:
-            next_s = now_s + _pause_s(now_s - self.began_s)
+            next_s = now_s + min(_pause_s(now_s - self.began_s), _interval_s_max(self.twin))
             if self.twin.is_blocked and now_s < self.deadline_s:
                 next_s = min(next_s, self.deadline_s)
             self.limit.deadline_s, self.limit.alarm = next_s + self.answer_s, (next_s, self.start)
@@ -110,7 +128,9 @@ class _Questions:
     async def _ask(self) -> bool:
         twin = self.twin
         other = Twin(twin.address, None, twin.loop)
+        is_in_login.set(True)
         async with twin.reopen() as other.link:
+            self.limit.deadline_s = max(self.limit.deadline_s, clock.monotonic() + self.step_s)
             query = _MYSQL if other.link.dialect.is_mysql else _POSTGRES
             with other.within(self.answer_s):
                 rows = await other.link.run(query.format(backend=twin.backend, step_s=self.step_s))

@@ -15,21 +15,19 @@ from dataclasses import dataclass
 from decimal import Decimal
 from weakref import WeakKeyDictionary
 
+from rendezvous_raft.instrument.sql import views
 from rendezvous_raft.instrument.sql.aside import Aside
 from rendezvous_raft.instrument.sql.catalog import Catalog, Rows
 from rendezvous_raft.instrument.sql.dialects import literals
 from rendezvous_raft.instrument.sql.factories import Misfit
+from rendezvous_raft.instrument.sql.room import POSTGRES_USAGE, mysql_usage
 from rendezvous_raft.instrument.sql.statements import HIDDEN, Statement
-from rendezvous_raft.instrument.sql.twins import Twin
+from rendezvous_raft.instrument.sql.twin import Twin
 
-CONNECTIONS_SHARE_MAX = 0.8
-"""A twin leaves the rest of a primary's connections to the application."""
-EXTRA_SHARE_MAX = 0.5
-"""The same for a twin with `Twin.is_extra`."""
 _SETTER = "set_config"
 """Stands among the variables of a database in which some function changes a setting."""
-_IS_CROWDED = "few of its connections are left. Raise its limit, or use a pooler"
 _NOT_SHOWN = "the server does not show its settings"
+_HAS_STATE = "the connection has user variables or temporary tables. Use another one for them"
 _OTHER_USER = "the connection has another user there"
 
 
@@ -70,10 +68,9 @@ class PostgresSettings:
     async def admit(self, twin: Twin) -> None:
         """Examines a new twin. Raises `Different`, or the error of the driver."""
         ((user, used, defaults),) = await twin.link.run(_ADMISSION)
-        if float(used) > _share_max(twin):
-            raise Different(_IS_CROWDED)
         if user != self.kind[0]:
             raise Misfit(_OTHER_USER)
+        twin.room.note_usage(used)
         twin.defaults = json.loads(bytes.fromhex(defaults))
         ((backend, twin.identity),) = await twin.link.run(IDENTIFY)
         twin.note_backend(backend)
@@ -93,10 +90,16 @@ class PostgresSettings:
         values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
         text = _text(json.dumps(values, ensure_ascii=False).encode().hex())
         ((backend, _),) = await twin.link.run(_APPLY.format(values=text, is_local=twin.is_pooled))
-        twin.backend = int(backend)
+        if twin.backend not in {0, int(backend)}:
+            twin.room.note_multiplexing()
+        twin.backend = twin.last_backend = int(backend)
 
-    def check_for(self, statement: Statement) -> str:
-        """Returns a query whose result differs if a statement has changed a setting, if it can."""
+    async def check_for(self, _: Aside, statement: Statement) -> str:
+        """Returns a query whose result differs if a statement has changed a setting, if it can.
+
+        Raises:
+            Different: The statement may depend on a part of the session that a twin lacks.
+        """
         names = HIDDEN, *statement.words, *(f"{one}(" for one in statement.calls)
         return "" if self.setters.isdisjoint(names) else self.query
 
@@ -120,12 +123,12 @@ class MysqlSettings:
     async def of(cls, aside: Aside, variables: Collection[str]) -> MysqlSettings:
         """See `PostgresSettings.of`."""
         if variables:
-            raise Different(
-                "the connection has user variables or temporary tables. Use another one for them"
-            )
-        values, account, grants = [await aside.ask(one) for one in _MYSQL_READ]
-        if not (account and grants):
+            raise Different(_HAS_STATE)
+        values, account, grants, created = [await aside.ask(one) for one in _MYSQL_READ]
+        if not (account and grants and created):
             raise Different(_NOT_SHOWN)
+        if any(count != "0" for _, count in created):
+            raise Different(_HAS_STATE)
         return cls(_values(values), (account[0][0], *sorted(row[0] for row in grants)))
 
     async def admit(self, twin: Twin) -> None:
@@ -138,15 +141,14 @@ class MysqlSettings:
         is_mariadb = "max_statement_time" in wanted
         query = _MYSQL_ADMISSION.format(
             identify=twin.link.dialect.identify,
-            share=_share_max(twin),
-            schema="information_schema" if is_mariadb else "performance_schema",
+            usage=mysql_usage(is_mariadb=is_mariadb),
             values=", ".join(f"CONCAT_WS('=', '{name}', @@session.{name})" for name in wanted),
         )
         names = _differing.get(server, frozenset()) | _MYSQL_FOR_SESSION.keys()
         while True:  # Each round adds a name. One variable can change another.
             changes = [_assignment(*one) for one in self.values if one[0] in names]
             await run(f"SET {', '.join([*changes, 'SESSION autocommit = 1'])}")
-            ((backend, twin.identity, is_crowded, account, *shown),) = await run(query)
+            ((backend, twin.identity, used, account, *shown),) = await run(query)
             there = (one.partition("=") for one in shown)
             differing = {name for name, _, one in there if _plain(one) != _plain(wanted[name])}
             if differing <= names:
@@ -155,10 +157,9 @@ class MysqlSettings:
                 _differing.clear()
             names = _differing[server] = names | differing
         twin.note_backend(backend)
-        if is_crowded == "1":
-            raise Different(_IS_CROWDED)
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
             raise Misfit(_OTHER_USER)
+        twin.room.note_usage(used)
         if not twin.identity:  # also if a proxy has let a replica answer for the settings
             raise Different("it is no primary")
         rights = account, *sorted(row[0] for row in await run(_MYSQL_GRANTS))
@@ -170,9 +171,21 @@ class MysqlSettings:
         if twin.is_pooled:  # A proxy keeps one server for a transaction, so one look serves it.
             await twin.link.run("BEGIN")
 
-    def check_for(self, _: Statement) -> str:
-        """See `PostgresSettings.check_for`."""
-        return ""
+    async def check_for(self, aside: Aside, statement: Statement) -> str:
+        """See `PostgresSettings.check_for`. Here, the check must return no rows.
+
+        The reader's server is asked each time, because any query of a view can set a variable.
+        """
+        if not await views.may_run_function(aside, statement.words):
+            return ""
+        if (variables := await aside.ask_if_allowed(_USER_VARIABLES)) is None:
+            raise Different(
+                "a view of the query may call a stored function, and the server does not list user"
+                " variables. If the view calls none, grant the user SHOW VIEW on its database"
+            )
+        if variables:
+            raise Different(_HAS_STATE)
+        return _USER_VARIABLES
 
 
 _IS_COPIED = (
@@ -204,19 +217,11 @@ IDENTIFY = """SELECT pg_backend_pid()::text,
 """`Dialect.identify`, also for a user whose transactions are read-only."""
 # The check of the connection makes the server stop a query that we have given up.
 _ADMISSION = f"""
-SELECT session_user::text, greatest(
-  count(*) / (current_setting('max_connections')::float
-    - current_setting('superuser_reserved_connections')::float),
-  count(*) FILTER (WHERE usename = session_user) / (SELECT nullif(rolconnlimit, 0)::float
-    FROM pg_catalog.pg_roles WHERE rolname = session_user),
-  count(*) FILTER (WHERE datname = current_database()) / (SELECT nullif(datconnlimit, 0)::float
-    FROM pg_catalog.pg_database WHERE datname = current_database())
-)::text, (
+SELECT session_user::text, {POSTGRES_USAGE}, (
   SELECT encode(convert_to(json_object_agg(name, CASE name WHEN 'client_encoding' THEN setting
     WHEN 'client_connection_check_interval' THEN '1s' ELSE boot_val END)::text, 'UTF8'), 'hex')
   FROM pg_catalog.pg_settings WHERE context = 'user' AND {_IS_COPIED} OR name = 'client_encoding'
-    OR name = 'client_connection_check_interval' AND setting = '0' AND version() ~ 'linux')
-FROM pg_catalog.pg_stat_activity WHERE datname IS NOT NULL"""
+    OR name = 'client_connection_check_interval' AND setting = '0' AND version() ~ 'linux')"""
 _CALLS_CURRENT_SETTING = "':funcid (2077|2078|3294) '"
 """Finds it and `set_config` in a stored expression. Turning that into text locks its tables."""
 # Objects with smaller ids come with the server. A name that is no literal has no group 2.
@@ -286,22 +291,24 @@ _MYSQL_FOR_SESSION = {
     for name, value in (("read_only", "1"), ("isolation", "READ-COMMITTED"))
 }
 """What every twin gets. A server knows the old names, the new ones, or both."""
-_MYSQL_ACCOUNT = (
-    "CONCAT_WS(' ', CURRENT_USER(), DATABASE(), IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''))"
+# SET timestamp stops the clock of a session, but not that of SYSDATE().
+_MYSQL_ACCOUNT = """CONCAT_WS(' ', CURRENT_USER(), DATABASE(),
+  IF(@@time_zone = 'SYSTEM', @@system_time_zone, ''),
+  IF(ABS(TIMESTAMPDIFF(SECOND, NOW(), SYSDATE())) > 5, NOW(6), ''))"""
+_USER_VARIABLES = (
+    "SELECT '' FROM information_schema.user_variables WHERE variable_value IS NOT NULL LIMIT 1"
 )
+"""Only MariaDB has it. Reading an unknown variable can add it, with the value NULL."""
 _MYSQL_GRANTS = "SHOW GRANTS"
 _MYSQL_NAMES = "|".join([_MYSQL_SETTINGS, *_MYSQL_FOR_SESSION])
 _MYSQL_READ = (
     f"SHOW SESSION VARIABLES WHERE Variable_name REGEXP '^({_MYSQL_NAMES})$'",
     f"SELECT {_MYSQL_ACCOUNT} LIMIT 1",
     _MYSQL_GRANTS,
+    # No server lists temporary tables for ordinary users. These counters include procedures.
+    "SHOW SESSION STATUS LIKE 'Com_create%table'",
 )
-_MYSQL_ADMISSION = f"""{{identify}}, IF(
-  (SELECT variable_value + 0 FROM {{schema}}.global_status
-    WHERE variable_name = 'Threads_connected') > {{share}} * @@max_connections
-  OR @@max_user_connections > 0 AND (SELECT COUNT(*) FROM information_schema.processlist
-    WHERE user = SUBSTRING_INDEX(USER(), '@', 1)) > {{share}} * @@max_user_connections, '1', '0'),
-  {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"""
+_MYSQL_ADMISSION = f"{{identify}}, {{usage}}, {_MYSQL_ACCOUNT}, {{values}} LIMIT 1"
 _is_number = re.compile(r"\d+(\.\d+)?").fullmatch
 _SERVERS_MAX = 1_000
 
@@ -336,10 +343,6 @@ def _plain(value: str) -> Decimal | str:
     """Returns a variable of MySQL in one form, whether SHOW or an expression has given it."""
     value = {"ON": "1", "OFF": "0"}.get(value, value)
     return Decimal(value) if _is_number(value) else value
-
-
-def _share_max(twin: Twin) -> float:
-    return EXTRA_SHARE_MAX if twin.is_extra else CONNECTIONS_SHARE_MAX
 
 
 def _text(hexadecimal: str) -> str:

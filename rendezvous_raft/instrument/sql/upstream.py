@@ -20,6 +20,7 @@ import math
 import os
 import re
 import threading
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
 from functools import cache, lru_cache, partial
@@ -46,21 +47,27 @@ from rendezvous_raft.instrument.sql.following import (
     is_named_as_replica,
 )
 from rendezvous_raft.instrument.sql.link import Address, Link, Status
+from rendezvous_raft.instrument.sql.room import NoRoom, is_full
 from rendezvous_raft.instrument.sql.settings import IDENTIFY
 from rendezvous_raft.instrument.sql.state import State
 from rendezvous_raft.instrument.sql.tracked import Owner
-from rendezvous_raft.instrument.sql.twins import Twin, twins
+from rendezvous_raft.instrument.sql.twin import CHECKPOINTS, Twin
+from rendezvous_raft.instrument.sql.twins import twins
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import MARKER_TABLE
 from rendezvous_raft.shims.sql_drivers import MISSING_TABLES, error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking import checkpoints
-from rendezvous_raft.tracking.flavors import run_now
+from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Witness
 
 CHOICE_S = 5.0
 """How long a process relies on its choice of a primary, and on a primary following nobody."""
+SLOW_CHOICE_S = 0.5
+CHOICE_FACTOR_MAX = 6
+"""A choice takes many round trips. A slow one lasts longer in proportion, up to this factor."""
+QUEUE_PAUSE_S = 0.003
 SILENT_S = 60.0
 """How long reads of a promoted replica do not ask its former primary again, if that is silent."""
 LOCK_S_MAX = 3_600
@@ -208,13 +215,16 @@ class SqlUpstream:
                 return await self._on(last, partial(self._commit_on, rule))
             except NoCheckpoint as error:
                 failures[last] = error
+        began_s = clock.monotonic()
         while target := await self._choose(rule, last, failures):
             try:
                 branch_id = await self._on(target, partial(self._commit_on, rule))
             except NoCheckpoint as error:
                 failures[target] = error
             else:
-                self._known.chosen[key] = target, clock.monotonic() + CHOICE_S
+                now_s = clock.monotonic()
+                factor = min(max((now_s - began_s) / SLOW_CHOICE_S, 1), CHOICE_FACTOR_MAX)
+                self._known.chosen[key] = target, now_s + factor * CHOICE_S
                 return branch_id
         raise NoCheckpoint.of_all(failures.values())
 
@@ -362,13 +372,11 @@ class SqlUpstream:
 
     async def _on_twin(self, target: Target, step: _Step[ResultT]) -> ResultT:
         address, factory = target
-        apart = address._replace(role="checkpoints")  # Moved reads cannot use these twins up.
-        twin = twins.take(apart, factory, is_async=factory.is_async, state=self._timeout_s)
-        if twin is None:
-            raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
+        twin = await self._take(target)
         try:
             if twin.is_new:
-                await twin.open(partial(factory.open, address), self._timeout_s)
+                await twin.open(target, self._timeout_s, _keep_late)
+                checkpoints.note_answer()
             self._tried.add((address.server, factory.user))
             result = await self._run(twin, step)
         except _Stuck:
@@ -382,7 +390,9 @@ class SqlUpstream:
                 self._known.abandoned.add(address.server)
             if was_lost:  # while it was idle, which says nothing about the server
                 return await self._on_twin(target, step)
-            if is_refusal(error):
+            if is_full(error) and twins.do_without(twin, is_full=True):
+                return await self._on_twin(target, step)
+            if is_refusal(error) or is_full(error):
                 self._tried.add((address.server, factory.user))
             kind = (
                 _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
@@ -395,7 +405,23 @@ class SqlUpstream:
             twins.discard(twin)
             raise
         twins.give_back(twin)
+        checkpoints.note_answer()
         return result
+
+    async def _take(self, target: Target) -> Twin:
+        """Returns a twin, and waits for one if all are busy. Raises `NoCheckpoint`."""
+        (address, factory), began_s = target, clock.monotonic()
+        apart, is_async = address._replace(role=CHECKPOINTS), factory.is_async
+        take = partial(twins.take, apart, factory, is_async=is_async, state=self._timeout_s)
+        try:
+            while not (twin := take(account=factory, waited_s=clock.monotonic() - began_s)):
+                if clock.monotonic() >= began_s + self._timeout_s:
+                    self._tried.add((address.server, factory.user))
+                    raise NoCheckpoint(f"{address.server}: all our connections to it are busy")
+                await resolved((clock.sleep_async if is_async else time.sleep)(QUEUE_PAUSE_S))
+        except NoRoom as error:
+            raise NoCheckpoint(f"{address.server}: {error}") from None
+        return twin
 
     async def _run(self, twin: Twin, step: _Step[ResultT]) -> ResultT:
         dialect = self._link.dialect
@@ -410,6 +436,8 @@ class SqlUpstream:
             if twin.state != self._timeout_s:
                 await _set_up(twin, self._timeout_s)
                 twin.state = self._timeout_s
+            if not twin.is_admitted:
+                await _admit(twin)
             catalog = self._owner.catalog(dialect, self._owner.tracked(twin.link).address)
             state = State(is_mysql=dialect.is_mysql, was_used=False)
             result = await step(twin, aside := Aside(twin.link, state, catalog))
@@ -436,6 +464,24 @@ def _own_loop(_pid: int) -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="rendezvous-checkpoints", daemon=True).start()
     return loop
+
+
+def _keep_late(twin: Twin) -> None:
+    twins.keep_late(twin)
+    checkpoints.note_answer()
+
+
+async def _admit(twin: Twin) -> None:
+    """Raises `NoRoom` if a new twin has to close. Closing frees nothing behind a pooler."""
+    if not (twin.is_pooled or twin.room.is_hidden):
+        try:
+            await twin.room.check(twin.link)
+        except Exception:
+            if twin.has_expired or twin.link.status() is Status.LOST:
+                raise
+            twin.room.is_hidden, twin.room.share = True, 0.0
+    twins.admit(twin)
+    checkpoints.note_answer()
 
 
 async def _set_up(twin: Twin, timeout_s: float) -> None:

@@ -38,6 +38,7 @@ from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.instrument.sql import following, instrumentors, primary, twins, upstream
+from rendezvous_raft.instrument.sql import twin as twin_module
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import checkpoints
@@ -332,10 +333,10 @@ def test_the_primary_plans_checkpoints_once_unless_it_has_a_pooler(rig, monkeypa
     proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := []))
     monkeypatch.setattr(upstream, "NAME_MS", 2**42)
     monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
-    monkeypatch.setattr(twins, "LIFE_S", 300.0)
+    monkeypatch.setattr(twin_module, "LIFE_S", 300.0)
     if is_pooled:  # a stand-in: the handshake has another id
-        real = twins.Twin.note_backend
-        monkeypatch.setattr(twins.Twin, "note_backend", lambda twin, _: real(twin, "0"))
+        real = twin_module.Twin.note_backend
+        monkeypatch.setattr(twin_module.Twin, "note_backend", lambda twin, _: real(twin, "0"))
     rig.instrument(standalone=True, servers=rig.servers.pair[1:], primary=address_of(proxy.url))
     reader = rig.connect("us")
     for number in range(3):

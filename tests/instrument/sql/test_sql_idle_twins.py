@@ -8,7 +8,9 @@ import pytest
 
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.sql import twins
-from rendezvous_raft.instrument.sql.link import Status
+from rendezvous_raft.instrument.sql.link import Address, Status
+
+PRIMARY = Address("db", 5432, "shop", "")
 
 
 @pytest.mark.parametrize(
@@ -23,9 +25,10 @@ def test_the_idle_time_grows_with_the_need(monkeypatch, reads_at_s, opened_at_s,
     pool, opened, open_at_s = twins.Twins(), [], []
     monkeypatch.setattr(twins, "clock", SimpleNamespace(monotonic=lambda: now_s))
     monkeypatch.setattr(pool, "_repeat", lambda *_: None)
+    monkeypatch.setattr(pool, "_begin_upkeep", lambda _: None)
     for now_s in range(50):
         if now_s in reads_at_s:
-            twin = pool.take("db:5432", None, is_async=False)
+            twin = pool.take(PRIMARY, None, is_async=False)
             if twin.is_new:
                 twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
                 opened.append(now_s)
@@ -42,13 +45,13 @@ def test_a_twin_waits_for_its_request_only_while_that_runs(monkeypatch, has_ende
     pool, request = twins.Twins(), new_request()
     monkeypatch.setattr(twins, "clock", SimpleNamespace(monotonic=lambda: 0.0))
     monkeypatch.setattr(pool, "_repeat", lambda *_: None)
-    twin = pool.take("db:5432", None, is_async=False)
+    twin = pool.take(PRIMARY, None, is_async=False)
     twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
     twin.state, twin.user, twin.request = "first", lambda: "one reader", lambda: request
     pool.give_back(twin)
     if has_ended:
         request.end()
 
-    taken = pool.take("db:5432", None, is_async=False, state="second", user="another reader")
+    taken = pool.take(PRIMARY, None, is_async=False, state="second", user="another reader")
 
     assert (taken is twin) is has_ended

@@ -123,6 +123,18 @@ def test_a_named_pair_moves_until_the_replica_has_another_history(rig, hidden, s
     assert "another history" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("pairs", "expected"),
+    [(["PA", "BR"], STAYED), (["AP", "AR"], MOVED), (["RP"], MOVED), (["PA", "AR"], MOVED)],
+    ids=["two shards", "after a failover", "after a switchover", "a chain"],
+)
+@using([DJANGO])
+def test_no_read_falls_back_to_a_server_of_another_pair(rig, start, pairs, expected):
+    names = dict(zip("PRAB", [*rig.servers.pair, "127.0.0.1:1", "127.0.0.1:2"], strict=True))
+    add = start(pairs=[[names[one] for one in pair] for pair in pairs])
+    assert visit(*map(add, rig.servers.urls.values())) == expected
+
+
 @using([DJANGO])
 def test_the_replica_of_a_recent_copy_never_gets_the_rows_of_the_original(rig, hidden, start):
     add = start()

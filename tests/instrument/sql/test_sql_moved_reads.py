@@ -21,8 +21,9 @@ from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.instrument.sql import following, moved_cursor, primary, progress, twins
+from rendezvous_raft.instrument.sql import following, moved_cursor, primary, progress, room, twins
 from rendezvous_raft.instrument.sql import settings as twin_settings
+from rendezvous_raft.instrument.sql import twin as twin_module
 from rendezvous_raft.instrument.sql.adapters import django as django_adapter
 from rendezvous_raft.tracking import reads as tracking_reads
 from rendezvous_raft.tracking.flavors import run_now
@@ -161,14 +162,15 @@ def timeless(monkeypatch):
     monkeypatch.setattr(tracking_reads, "LATE_S", 240.0)
     monkeypatch.setattr(primary, "TRANSACTION_S_MAX", 240.0)
     monkeypatch.setattr(twins, "RESERVED_S", 240.0)
+    monkeypatch.setattr(twins, "TURN_S", 240.0)
     monkeypatch.setattr(twins.twins, "_repeat", lambda *_: None)
     monkeypatch.setattr(twin_settings, "_IDLE_LIMIT", {})
 
 
 def as_if_pooled(monkeypatch):
     """A stand-in for a pooler before the primary: a twin's handshake has another id."""
-    real = twins.Twin.note_backend
-    monkeypatch.setattr(twins.Twin, "note_backend", lambda twin, _: real(twin, "0"))
+    real = twin_module.Twin.note_backend
+    monkeypatch.setattr(twin_module.Twin, "note_backend", lambda twin, _: real(twin, "0"))
 
 
 def note_questions(monkeypatch):
@@ -457,8 +459,8 @@ def test_the_slow_queries_of_a_request_share_their_questions(
 @using(["postgresql+psycopg2"])
 def test_concurrent_reads_all_move(rig, application, timeless, monkeypatch, share):
     app, (writes, reads) = application(), rig.servers.urls.values()
-    monkeypatch.setattr(twins, "FEW_TWINS", 2)
-    monkeypatch.setattr(twin_settings, "EXTRA_SHARE_MAX", share)
+    monkeypatch.setattr(room, "FEW_TWINS", 2)
+    monkeypatch.setattr(room, "ROOMY_SHARE_MAX", share)
     monkeypatch.setattr(primary, "QUEUE_S", 240.0)
     writer, readers = app.add(writes), [app.add(reads) for _ in range(6)]
     waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
@@ -468,7 +470,6 @@ def test_concurrent_reads_all_move(rig, application, timeless, monkeypatch, shar
             holder.execute("LOCK TABLE items")
             results = [pool.submit(copy_context().run, one, READ) for one in readers]
             until_sync(lambda: len(rig.sql(waiting)) == (6 if share else 2))
-            until_sync(lambda: share or twins.twins._crowded_until_s)
         assert [one.result()[0] for one in results] == [[(1, 1)]] * 6
     assert counts == {"moved": 7}
 
@@ -594,7 +595,7 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
     writes, reads = rig.servers.urls.values()
     writer, slow, quick = map(application().add, [writes, reads, reads])
     monkeypatch.setattr(primary, "UNFIT_S", 240.0)
-    real = twins.Twin.open
+    real = twin_module.Twin.open
 
     def write_and_read(reader):
         with request() as counts:
@@ -603,12 +604,12 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
 
     async def time_out(*_):
         """A stand-in for a slow connection, which another request overtakes."""
-        monkeypatch.setattr(twins.Twin, "open", real)
+        monkeypatch.setattr(twin_module.Twin, "open", real)
         Context().run(write_and_read, quick)
         raise TimeoutError
 
     twins.twins.close_idle()
-    monkeypatch.setattr(twins.Twin, "open", time_out)
+    monkeypatch.setattr(twin_module.Twin, "open", time_out)
     assert write_and_read(slow) == {"moved": 1, "guessed": 1}
     assert write_and_read(quick) == {"moved": 1}
 
@@ -618,10 +619,10 @@ import os, sys, time, psycopg2
 from rendezvous_raft.instrument.sql import twins
 from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
 
-twins.IDLE_S = 0.1
+twins.SWEEP_S, twins.IDLE_S = 0.1, 60.0
 link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
 twin = twins.twins.take(link.address(), None, is_async=False)
-twin.link = link
+twin.link, twin.room.is_hidden = link, True
 twins.twins.give_back(twin)
 if not os.fork():
     time.sleep(0.3)
@@ -681,7 +682,7 @@ def test_a_read_leaves_the_last_connections_of_mysql_to_the_application(
     rig, application, caplog, monkeypatch
 ):
     ((limit,),) = rig.sql("SELECT @@max_connections")
-    monkeypatch.setattr(twin_settings, "CONNECTIONS_SHARE_MAX", 2 / limit)
+    monkeypatch.setattr(room, "FALLBACK_SHARE_MAX", 2 / limit)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request() as counts:
         writer(BUMP)
@@ -724,6 +725,73 @@ def test_a_read_whose_session_cannot_be_copied_stays(rig, application, setting, 
         writer(BUMP)
         assert reader(query)[0] == ROWS
     assert counts == {"guessed": 1}
+
+
+TENANCY = [
+    "CREATE FUNCTION tenant() RETURNS int NO SQL RETURN @tenant",
+    "CREATE FUNCTION enter() RETURNS int NO SQL RETURN @tenant := 7",
+    "CREATE PROCEDURE choose() SET @tenant = 7",
+    "CREATE PROCEDURE shadow() CREATE TEMPORARY TABLE secrets AS SELECT 7 AS hash",
+    "CREATE VIEW own AS SELECT tenant() AS tenant FROM items",
+    "CREATE VIEW `Außen` AS SELECT tenant FROM items, own",
+    "CREATE VIEW entrance AS SELECT enter() FROM items",
+    "CREATE VIEW plain AS SELECT id, ABS(n) FROM items",
+    "CREATE VIEW nested AS SELECT plain.* FROM plain JOIN items USING (id)",
+    "CREATE DATABASE tenant",
+    "CREATE VIEW tenant.far AS SELECT * FROM app.own",
+    "GRANT SELECT ON own TO reports@'127.0.0.1'",
+]
+OWN = "SELECT * FROM own"
+
+
+@pytest.fixture
+def tenancy(rig, application):
+    if not rig.sql("SHOW TABLES LIKE 'own'"):
+        rig.sql(*TENANCY)
+        rig.servers.replicate()
+
+
+@pytest.mark.parametrize(
+    ("login", "setting", "query"),
+    [
+        ({"options": {"init_command": "SET @tenant = 7"}}, "DO 0", OWN),
+        ({"options": {"init_command": "SET @tenant = 7"}, "user": "reports"}, "DO 0", OWN),
+        ({}, "CALL choose()", "SELECT * FROM `Außen`"),
+        ({}, "SELECT enter()", "SELECT * FROM tenant.far"),
+        ({}, "SELECT * FROM entrance", OWN),
+        ({}, "CALL shadow()", "SELECT MAX(hash) FROM secrets"),
+        (
+            {"options": {"init_command": "SET timestamp = 7"}},
+            "DO 0",
+            "SELECT NULLIF(LEAST(UNIX_TIMESTAMP(), 8), 8) FROM items",
+        ),
+    ],
+)
+@using(["mysql+pymysql", "mysql+mysqldb"], always="mysql+mysqldb")
+def test_no_read_of_mysql_gets_the_session_of_another_tenant(
+    rig, application, tenancy, timeless, login, setting, query
+):
+    app, (writes, reads) = application(), rig.servers.urls.values()
+    writer, tenant = app.add(writes), app.add(reads, **login)
+    other = app.add(reads, user=login.get("user", ""))
+    with request():
+        writer(BUMP)
+        assert other(READ)[0] == [(1, 1)]
+        assert tenant(setting)[0] != "error"
+        tenant("COMMIT")
+        assert [one(query)[0] for one in (tenant, other)] == [[(7,)], [(None,)]]
+
+
+@using(["mysql+pymysql"])
+def test_a_view_of_mysql_falls_back_if_no_variable_can_matter(rig, application, tenancy):
+    writer, reader = map(application().add, rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP), reader(OWN)
+    assert counts == {"guessed" if rig.servers.kind == "oracle" else "moved": 1}
+    reader("CALL choose()"), reader("COMMIT")
+    with request():
+        writer(BUMP)
+        assert reader("SELECT * FROM nested")[0] == [(1, 2)]
 
 
 @using(["mysql+pymysql"])

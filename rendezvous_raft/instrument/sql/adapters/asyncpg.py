@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 import asyncpg
 from asyncpg import connect_utils
@@ -32,6 +33,7 @@ from rendezvous_raft.instrument.sql.link import (
     as_rows,
     as_text,
 )
+from rendezvous_raft.instrument.sql.logins import log_in, named_in
 from rendezvous_raft.instrument.sql.statements import Statement, Step
 from rendezvous_raft.shims.sql_drivers import unwrapped
 
@@ -149,6 +151,7 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
         yield asyncpg.Connection, name, _execute
     yield asyncpg.Connection, "copy_records_to_table", _copy_records
     yield asyncpg.Connection, "_prepare", _prepare
+    yield connect_utils, "_connect", _connect
     yield asyncpg.Connection, "__init__", _open
     yield asyncpg.Connection, "_cleanup", _close
     yield PreparedStatement, "_PreparedStatement__do_execute", _execute_prepared
@@ -230,6 +233,16 @@ async def _call(
             return await send()
         finally:
             tracked.is_in_call = False
+
+
+async def _connect(owner: SqlInstrumentor, original: Hook, /, **options: Any) -> Any:
+    def parse() -> dict[str, Any]:
+        url = urlsplit(options.get("dsn") or "")
+        given = {name: options[name] for name in ("host", "port") if options.get(name)}
+        return {"host": url.hostname, "port": url.port, **dict(parse_qsl(url.query)), **given}
+
+    servers = named_in(parse, is_mysql=False)
+    return await log_in(owner, partial(original, **options), servers, is_async=True)
 
 
 def _open(

@@ -34,7 +34,9 @@ from rendezvous_raft.instrument.sql.link import (
     as_rows,
     as_text,
 )
+from rendezvous_raft.instrument.sql.logins import log_in, named_in
 from rendezvous_raft.instrument.sql.statements import Step
+from rendezvous_raft.tracking.flavors import run_now
 
 LOST = {2006, 2013}
 """The errors of a connection that has ended."""
@@ -143,7 +145,8 @@ def _connect(
     owner: SqlInstrumentor, original: Hook, connection: Any, /, *arguments: Any, **options: Any
 ) -> None:
     _settings[connection] = partial(Connection, *arguments, **options)
-    original(connection, *arguments, **options)
+    servers = named_in(lambda: {"host": arguments[:1]} | options, is_mysql=True)
+    run_now(log_in(owner, partial(original, connection, *arguments, **options), servers))
     owner.primaries.note(MysqldbLink(connection))
 
 

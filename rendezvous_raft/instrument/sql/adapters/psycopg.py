@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 import psycopg
-from psycopg import errors, generators, pq, sql
+from psycopg import conninfo, errors, generators, pq, sql
 
 from rendezvous_raft.instrument.patcher import Hook
 from rendezvous_raft.instrument.sql import statements
@@ -31,9 +31,10 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
     redirected,
 )
+from rendezvous_raft.instrument.sql.logins import Servers, log_in, named_in
 from rendezvous_raft.instrument.sql.statements import Statement
 from rendezvous_raft.shims.sql_drivers import unwrapped
-from rendezvous_raft.tracking.flavors import resolved
+from rendezvous_raft.tracking.flavors import resolved, run_now
 
 _IDLE = int(pq.TransactionStatus.IDLE)
 _ENDS_WITH_SYNC = "_rendezvous_ends_with_sync"
@@ -174,6 +175,9 @@ def hooks() -> Iterable[tuple[Any, str, Hook]]:
     """Yields the hooks."""
     yield psycopg.Pipeline.__base__, "_process_results", _note_results
     yield psycopg.BaseConnection, "__init__", _open
+    yield psycopg, "connect", _connect  # It is bound to the method before any hook exists.
+    yield psycopg.Connection, "connect", _connect
+    yield psycopg.AsyncConnection, "connect", _connect_async
     for prefix, a, call, stream, copy_ in (
         ("", "", _call, _stream, _copy),
         ("Async", "a", _call_async, _stream_async, _copy_async),
@@ -378,6 +382,26 @@ async def _copy_async(
     lock, call = _around(owner, cursor, arguments, options)
     async with lock, call, original(cursor, *arguments, **options) as transfer:
         yield transfer
+
+
+def _connect(owner: SqlInstrumentor, original: Hook, /, *arguments: Any, **options: Any) -> Any:
+    connect = partial(original, *arguments, **options)
+    return run_now(log_in(owner, connect, _servers(arguments, options)))
+
+
+def _connect_async(
+    owner: SqlInstrumentor, original: Hook, /, *arguments: Any, **options: Any
+) -> Any:
+    connect = partial(original, *arguments, **options)
+    return log_in(owner, connect, _servers(arguments, options), is_async=True)
+
+
+def _servers(arguments: tuple[Any, ...], options: dict[str, Any]) -> Servers:
+    def parse() -> dict[str, Any]:
+        text = next((one for one in arguments if isinstance(one, str)), options.get("conninfo", ""))
+        return conninfo.conninfo_to_dict(text) | options
+
+    return named_in(parse, is_mysql=False)
 
 
 def _open(

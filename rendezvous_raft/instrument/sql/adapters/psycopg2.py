@@ -34,8 +34,10 @@ from rendezvous_raft.instrument.sql.link import (
     as_text,
     redirected,
 )
+from rendezvous_raft.instrument.sql.logins import log_in, named_in
 from rendezvous_raft.instrument.sql.statements import Statement
 from rendezvous_raft.system import Logger
+from rendezvous_raft.tracking.flavors import run_now
 
 _log = Logger(__name__)
 
@@ -292,7 +294,9 @@ def _connect(
     if any(options.values()):  # the application polls for the results itself
         return original(dsn, connection_factory=connection_factory, **options)
     factory = _extend(connection_factory or extensions.connection, _Connection)
-    connection = _convert(original(dsn, connection_factory=factory, **options), _Connection)
+    connect = partial(original, dsn, connection_factory=factory, **options)
+    servers = named_in(partial(extensions.parse_dsn, dsn), is_mysql=False)
+    connection = _convert(run_now(log_in(owner, connect, servers)), _Connection)
     owner.primaries.note(Psycopg2Link(connection))
     return connection
 

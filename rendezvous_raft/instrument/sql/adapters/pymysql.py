@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Hashable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 from pymysql.connections import Connection
@@ -31,6 +32,8 @@ from rendezvous_raft.instrument.sql.link import (
     as_rows,
     as_text,
 )
+from rendezvous_raft.instrument.sql.logins import log_in
+from rendezvous_raft.tracking.flavors import run_now
 
 
 class PymysqlLink(MysqlLink):
@@ -170,5 +173,9 @@ def _connect(
 ) -> None:
     owner.closed(connection)
     diagnostics_of.pop(connection, None)
-    original(connection, *arguments, **options)
+    connect = partial(original, connection, *arguments, **options)
+    if any((*arguments, *options.values())):  # The caller's socket serves only one attempt.
+        connect()
+    else:
+        run_now(log_in(owner, connect, lambda: [PymysqlLink(connection).address()]))
     owner.primaries.note(PymysqlLink(connection))

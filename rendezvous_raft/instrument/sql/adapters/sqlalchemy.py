@@ -8,6 +8,7 @@ events, options and log of its engine. A result that streams stays on its replic
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress as ignore
 from functools import partial
@@ -27,8 +28,10 @@ from rendezvous_raft.instrument.sql.call import Call
 from rendezvous_raft.instrument.sql.factories import DRIVERS, MapperFactory, time_limits
 from rendezvous_raft.instrument.sql.instrumentors import SqlInstrumentor, link_to
 from rendezvous_raft.instrument.sql.link import Address, Link, redirected
+from rendezvous_raft.instrument.sql.logins import log_in
 from rendezvous_raft.instrument.sql.moved_cursor import MovedCursor, Result, fetch
 from rendezvous_raft.shims.sql_drivers import SQLALCHEMY_DIALECTS, unwrapped
+from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import run_now
 
@@ -134,14 +137,31 @@ def _note_engine(_: object, original: Hook, /, *arguments: Any, **options: Any) 
     return original(*arguments, **options)
 
 
-def _set_up(_: object, original: Hook, record: Any, /, *arguments: Any, **options: Any) -> None:
+def _set_up(
+    owner: SqlInstrumentor, original: Hook, record: Any, /, *arguments: Any, **options: Any
+) -> None:
+    pool, connect = record._ConnectionRecord__pool, partial(original, record, *arguments, **options)
+
+    def servers() -> list[Address]:
+        list(factories())
+        return _factories[pool].addresses()
+
+    # This hook also sees the logins of connectors, and of drivers that have no hooks.
     with suppress():  # the queries that set a connection up neither wait nor move
-        original(record, *arguments, **options)
+        if getattr(pool._dialect, "name", "") not in SQLALCHEMY_DIALECTS:
+            connect()
+        else:
+            sleep = _sleep_in_greenlet if pool._dialect.is_async else time.sleep
+            run_now(log_in(owner, connect, servers, sleep=sleep))
     with ignore(Exception):  # tidy: allow swallowing: it must not fail the application's call
-        if (pool := record._ConnectionRecord__pool) not in _factories:
+        if pool not in _factories:
             list(factories())
         if pool in _factories and (link := link_to(record.driver_connection, DRIVERS)):
             _factories[pool].note(link)
+
+
+def _sleep_in_greenlet(seconds: float) -> None:
+    util.await_only(clock.sleep_async(seconds))
 
 
 def _create_cursor(owner: SqlInstrumentor, original: Hook, context: Any) -> Any:
