@@ -166,6 +166,11 @@ class _Links(TcpLinks):
         self._machines: dict[str, str] = {}
         """The machine of each caller, by the name in its greeting."""
 
+    async def connect_tcp(
+        self, factory: Callable[[], asyncio.Protocol], ip: str, port: int
+    ) -> asyncio.Transport:
+        return (await asyncio.get_running_loop().create_connection(factory, ip, port))[0]
+
     def greet_with(self, greeter: Greeter) -> None:
         if version := self.old_version:
             greet = greeter.greet

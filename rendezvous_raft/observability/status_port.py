@@ -19,6 +19,7 @@ from rendezvous_raft.protocol.hooks import BACKLOG
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.system.host_names import loopback_problem
 from rendezvous_raft.system.listening import close_server
+from rendezvous_raft.system.segments import limit_segments
 
 
 @asynccontextmanager
@@ -36,6 +37,7 @@ async def serving(application: web.Application, address: Address) -> AsyncIterat
             connect, address.host, address.port, backlog=BACKLOG
         )
         try:
+            limit_segments(server.sockets)
             bound = tuple(one.getsockname()[0] for one in server.sockets)
             if problem := loopback_problem(address.host, bound):
                 structlog.get_logger(__name__).warning("listens_only_on_loopback", reason=problem)

@@ -32,6 +32,7 @@ from rendezvous_raft.server.api.http_port import HEADERS, certificate_of, http_s
 from rendezvous_raft.server.console import views
 from rendezvous_raft.settings.addresses import Address
 from rendezvous_raft.system.host_names import is_local
+from rendezvous_raft.system.segments import limit_segments
 from rendezvous_raft.tls.protection import cluster_warnings
 from rendezvous_raft.types import Consistency, RequestId, identity_text
 
@@ -108,9 +109,11 @@ def listen(address: Address, *, setting: str = "http_address") -> socket.socket:
         # A machine's own name may stand for a loopback address first, and then for the real one.
         places = [place for kind, *_, place in found if kind == family]
         place = min(places, key=lambda one: is_local([str(one[0])]))
-        return socket.create_server(place, family=family, backlog=BACKLOG)
+        listener = socket.create_server(place, family=family, backlog=BACKLOG)
     except OSError as error:
         raise OSError(f"{setting}: cannot listen on {address}: {error.strerror}") from error
+    limit_segments([listener])
+    return listener
 
 
 class HttpServer:

@@ -56,6 +56,9 @@ def stall(member: Member) -> None:
     for inbound in member.links._inbound:
         assert inbound._transport is not None
         inbound._transport.pause_reading()
+        # Otherwise the kernel may grow the buffer until it holds all that the test sends.
+        found = inbound._transport.get_extra_info("socket")
+        found.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 * 1024)
 
 
 def shrink(member: Member, peer: str) -> None:

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import os
 import socket
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Protocol, cast
 
 from rendezvous_raft.replication.raft.links import wire
@@ -37,12 +38,16 @@ KEEPALIVE_S = 1
 """Idle time before the first TCP keep-alive probe, and between probes; TCP allows no less. A
 connection in use notices a silent peer earlier (`configure_tcp`)."""
 
+Connect = Callable[[Callable[[], asyncio.Protocol], str, int], Awaitable[asyncio.Transport]]
+"""Opens a TCP connection to an IP address and a port."""
+
 
 class Outbound(asyncio.Protocol):
     """A connection to a peer. `dial` opens it."""
 
-    def __init__(self) -> None:
+    def __init__(self, connect: Connect) -> None:
         loop = asyncio.get_running_loop()
+        self._connect_tcp = connect
         self._tcp: asyncio.Transport | None = None
         self._transport: asyncio.Transport | None = None
         """The TLS layer above `_tcp`, or `_tcp` itself."""
@@ -81,12 +86,12 @@ class Outbound(asyncio.Protocol):
     async def _connect(self, host: str, port: int, tls: LinkTls | None, silence_s: float) -> None:
         loop = asyncio.get_running_loop()
         if tls is None:
-            transport, _ = await loop.create_connection(lambda: self, host, port)
+            transport = await self._connect_tcp(lambda: self, host, port)
             self._tcp = self._transport = transport
             self.reached = True
             configure_tcp(transport, silence_s)
             return
-        tcp, _ = await loop.create_connection(asyncio.Protocol, host, port)
+        tcp = await self._connect_tcp(asyncio.Protocol, host, port)
         self._tcp = tcp
         self.reached = True
         configure_tcp(tcp, silence_s)
