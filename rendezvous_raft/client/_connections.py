@@ -32,6 +32,7 @@ from rendezvous_raft.system import clock
 
 if TYPE_CHECKING:
     from rendezvous_raft.client._calls import Routes
+    from rendezvous_raft.client._standby import Standby
     from rendezvous_raft.tls.client_files import WatchedFiles
 
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
@@ -188,6 +189,8 @@ class Connections:
     ) -> None:
         self.metadata = metadata
         self.router = router
+        self.standby: Standby | None = None
+        """None until a wait has several endpoints."""
         self.is_green = False
         """Whether greenlets use them. A shared stream would block all of these."""
         self._open_channel = open_channel

@@ -18,6 +18,7 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
 6. After an attempt of a write with an unknown outcome, the call can only succeed or end with an
    unknown outcome, because the first attempt may have changed something.
 7. Reads and calls that block avoid a node that is cut off from its cluster; see `_detours.py`.
+8. A wait whose node is silent moves to an endpoint that has answered a ping; see `_standby.py`.
 """
 
 from __future__ import annotations

@@ -60,6 +60,7 @@ from rendezvous_raft.client._pipeline import (
     timer,
 )
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
+from rendezvous_raft.client._standby import Standby
 from rendezvous_raft.client.checks import check_text
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -223,7 +224,7 @@ class Transport:
         """Yields the stub and the timeout of a unary call, and translates its errors."""
         method, endpoint = call.method, attempt.endpoint
         timeout_s = call.prepare(attempt, clock.monotonic())
-        is_long = call.blocking_s is not None
+        is_long = call.blocking_s is not None or call.is_scout
         try:
             with (
                 self._explaining_close(),
@@ -308,6 +309,16 @@ class Transport:
                 scout.end(error)
 
         call_in(timer, advance)
+
+    def _watch(self, call: Call[AnswerT, ResultT], sent: Sent[AnswerT] | None) -> Standby | None:
+        """Prepares the failover of a wait. The caller must call `forget` on the result."""
+        if call.wait_s is None or not call.needs_standby:
+            return None
+        connections = self._here()
+        if (standby := connections.standby) is None:
+            standby = connections.standby = Standby(self._send_scout)
+        standby.watch(call, sent if isinstance(sent, Item) else None)
+        return standby
 
     @property
     def node_delay_s(self) -> float:
@@ -406,6 +417,7 @@ class AsyncTransport(Transport):
             RendezvousError: The node refused the call, or did not answer.
         """
         loop, is_alone = asyncio.get_running_loop(), False
+        standby = answer = None
         try:
             if call.wait_s is not None and not self._pipeline_for(call.method, attempt.endpoint):
                 # gRPC cannot extend a deadline, so first count the waits that begin in this turn.
@@ -416,6 +428,7 @@ class AsyncTransport(Transport):
                 wake = MethodType(_finish, ended)
                 sent = self.start(call, attempt, wake, loop, is_alone=is_alone)
                 try:
+                    standby = self._watch(call, sent)
                     await ended
                 except BaseException:
                     sent.cancel()
@@ -424,6 +437,8 @@ class AsyncTransport(Transport):
                     return answer
                 is_alone = True
         finally:
+            if standby is not None:
+                standby.forget(call, is_answered=answer is not None)
             if self._crowd:
                 self._crowd.discard(id(call))
 
@@ -477,10 +492,11 @@ class SyncTransport(Transport):
         if pipeline := self._pipeline_for(call.method, attempt.endpoint):
             ended = threading.Lock()
             ended.acquire()
-            item = Item(call, attempt, ended.release, None)
+            item, standby = Item(call, attempt, ended.release, None), None
             try:
                 pipeline.submit(item)
                 pipeline.flush()
+                standby = self._watch(call, item)
                 # Not only the timer: a signal handler may call while this thread has a lock.
                 while not ended.acquire(timeout=max(0.0, item.deadline - clock.monotonic())):
                     pipeline.expire([item])
@@ -489,8 +505,19 @@ class SyncTransport(Transport):
             except BaseException:
                 item.cancel()
                 raise
+            finally:
+                if standby is not None:
+                    standby.forget(call, is_answered=item.result is not None)
             if (answer := item.answer()) is not None:
                 return answer
+        standby, answer = self._watch(call, None), None
+        try:
+            return (answer := self._send_alone(call, attempt))
+        finally:
+            if standby is not None:
+                standby.forget(call, is_answered=answer is not None)
+
+    def _send_alone(self, call: Call[AnswerT, ResultT], attempt: Attempt) -> AnswerT:
         with self._alone(call, attempt) as (stub, timeout_s):
             response: AnswerT
             sent: object

@@ -150,6 +150,10 @@ class FakeNode:
     def received_of(self, message_type: type) -> list[Any]:
         return [request for request in self.received if isinstance(request, message_type)]
 
+    def timeouts_of(self, message_type: type) -> list[Any]:
+        pairs = zip(self.received, self.timeouts, strict=True)
+        return [timeout_s for request, timeout_s in pairs if isinstance(request, message_type)]
+
     def unary(self, name: str) -> Callable[[Any, Context], Awaitable[Any]]:
         async def play(request: Any, context: Context) -> Any:
             return await self._play(name, request, context.time_remaining(), context)

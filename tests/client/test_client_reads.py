@@ -101,10 +101,10 @@ async def test_a_wait_whose_node_is_silent_asks_another_and_keeps_its_time(
     first.script["WaitRequest"].append(Hang)
     result = await call(client, "wait_request", "r", timeout=0.1)
     assert result.outcome is WaitOutcome.IMMEDIATE
-    (left_s,) = first.timeouts
+    (left_s,) = first.timeouts_of(pb.WaitRequestRequest)
     assert left_s is not None
     assert left_s < 1.5  # of 2.1: the wait and half of the margin
-    (after,) = second.received
+    (after,) = second.received_of(pb.WaitRequestRequest)
     assert 0 < after.timeout.ToNanoseconds() < 1_000_000_000  # the RPC lasts longer
 
 

@@ -1,0 +1,104 @@
+"""A wait prepares its failover while it is blocked, and healthy clusters pay little for that."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from fake_node import FakeNode, Hang
+from twins import OpenClient, StartNode, call
+
+from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
+from rendezvous_raft.client import AsyncClient, Client, RetryPolicy, checks
+from rendezvous_raft.errors import DeadlineExceeded
+
+SECONDS = 30
+PATIENT = RetryPolicy(attempt_s_max=10 * SECONDS)
+
+
+def silence(*nodes: FakeNode) -> None:
+    for node in nodes:
+        for name in ("WaitRequest", "CheckRequest"):
+            node.script[name].extend([Hang] * 200)
+
+
+async def pinged(node: FakeNode) -> None:
+    async with asyncio.timeout(SECONDS):
+        while not node.received_of(pb.CheckRequestRequest):
+            node.call_arrived.clear()
+            await node.call_arrived.wait()
+
+
+@pytest.fixture
+def endless_margin(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the attempts of a `PATIENT` client from timing out during the test."""
+    monkeypatch.setattr(checks, "wait_margin_s", lambda _: 10 * SECONDS)
+
+
+@pytest.mark.usefixtures("endless_margin")
+@pytest.mark.parametrize("kind", [AsyncClient, Client])
+async def test_a_wait_leaves_at_its_timeout_for_an_endpoint_that_answers(start_node, kind) -> None:
+    near, beside, far = nodes = [await start_node() for _ in range(3)]
+    silence(near, beside)
+    client = kind([node.address for node in nodes], retry=PATIENT)
+    try:
+        async with asyncio.timeout(SECONDS):
+            await call(client, "wait_request", "r", timeout=0.6)
+    finally:
+        await call(client, "close")
+    assert far.received_of(pb.WaitRequestRequest)
+    assert not beside.received_of(pb.WaitRequestRequest)
+
+
+@pytest.mark.usefixtures("endless_margin")
+async def test_a_blocked_wait_opens_the_connection_that_its_failover_uses(
+    start_node: StartNode, node: FakeNode, balancer, open_client: OpenClient
+) -> None:
+    near = await start_node()
+    near.script["WaitRequest"].append(Hang)
+    client = open_client(near, balancer, retry=PATIENT)
+    wait = asyncio.create_task(call(client, "wait_request", "r", timeout=2))
+    try:
+        await pinged(node)
+    finally:
+        await near.stop()
+        await wait
+    assert node.received_of(pb.WaitRequestRequest)
+    assert balancer.opened == 1
+
+
+async def test_only_a_short_wait_connects_without_being_blocked(
+    start_node: StartNode, node: FakeNode, balancer, open_client: OpenClient
+) -> None:
+    client = open_client(await start_node(), balancer)
+    for _ in range(20):
+        await call(client, "wait_request", "r", timeout=SECONDS)
+    assert balancer.opened == 0
+    await call(client, "wait_request", "r", timeout=0.4)
+    await pinged(node)
+
+
+async def test_waits_in_a_total_outage_share_their_pings_and_get_no_more_time(
+    start_node: StartNode,
+) -> None:
+    nodes = [await start_node() for _ in range(4)]
+    silence(*nodes)
+    async with AsyncClient([node.address for node in nodes]) as client:
+        waits = [client.wait_request("r", timeout=0.5) for _ in range(90)]
+        errors = await asyncio.gather(*waits, return_exceptions=True)
+    assert {type(error) for error in errors} == {DeadlineExceeded}
+    assert 0 < sum(len(node.received_of(pb.CheckRequestRequest)) for node in nodes) < 20
+    for node in nodes[1:]:
+        assert max(node.timeouts_of(pb.WaitRequestRequest), default=0) < 0.6
+
+
+async def test_the_last_attempt_of_a_local_wait_leaves_most_time_for_the_round_trip(
+    start_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checks, "WAIT_MARGIN_S_MIN", 2.0)
+    near, far = await start_node(), await start_node()
+    near.script["WaitRequest"].append(Hang)
+    async with AsyncClient([near.address, far.address]) as client:
+        await client.wait_request("r", min_revision=1, timeout=0.1)
+    (last,) = far.received_of(pb.WaitRequestRequest)
+    assert 0 < last.timeout.ToMilliseconds() <= 250
