@@ -24,7 +24,7 @@ from typing import Any, TypeVar, get_args
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from chaos import check, harness, hostile, kill, replicas, scenario
+from chaos import check, harness, hostile, kill, network, packets, replicas, scenario
 from chaos.attacks import ATTACKS
 from chaos.check import EXIT_CODES
 from chaos.faults import CLUSTER_FAULTS
@@ -165,9 +165,12 @@ def _attacks(text: str) -> tuple[str, ...]:
 
 def _scenario(text: str) -> tuple[str, scenario.Scenario]:
     try:
-        return text, scenario.load(text)
+        chosen = scenario.load(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
+    if chosen.network != "proxies" and (problem := network.problem()):
+        raise argparse.ArgumentTypeError(problem)
+    return text, chosen
 
 
 def _latencies(text: str) -> tuple[str, RegionLatencies]:
@@ -221,7 +224,7 @@ def _listing() -> Iterator[str]:
     yield "Scenarios:"
     for name in scenario.names():
         yield f"  {name:20}{scenario.load(name).summary}"
-    groups = {"the cluster": CLUSTER_FAULTS} | {
+    groups = {"the cluster": CLUSTER_FAULTS, "real packets": packets.FAULTS} | {
         f"the workload {name}": scenario.Scenario(workloads=(name,)).new_workloads()[0].faults
         for name in get_args(scenario.Name)
     }

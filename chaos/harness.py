@@ -24,6 +24,7 @@ from chaos.ledger import Ledger
 from chaos.load import spot_check
 from chaos.meter import Meter
 from chaos.nodes import READY_TIMEOUT_S, Nodes, NotRecovered
+from chaos.packets import PacketCluster
 from chaos.scenario import Scenario
 from chaos.stage import ALONE, NODES, Fault, Stage, Turn, Void, Workload
 from rendezvous_raft.devcluster.cluster import ClusterSettings, DevCluster, node_command
@@ -112,13 +113,18 @@ class Run:
             all_links=plan.command is None,
             ready_timeout_s=READY_TIMEOUT_S,
         )
-        cluster = DevCluster(settings, report=lambda _event: None, command=plan.command or _hooked)
+        command, network = plan.command or _hooked, plan.scenario.network
+        if network == "proxies":
+            cluster = DevCluster(settings, report=lambda _event: None, command=command)
+        else:
+            cluster = PacketCluster(settings, command, self._rng("packets"), ipv6=network == "ipv6")
         await stack.enter_async_context(cluster)
         links, hooks = {}, {}
         for node in () if plan.command else cluster.nodes:
-            host, _, port = node.grpc_address.rpartition(":")
-            link = DelayLink(target_host=host, target_port=int(port), one_way_s=0)
-            links[node.name] = await stack.enter_async_context(link)
+            if network == "proxies":
+                host, _, port = node.grpc_address.rpartition(":")
+                link = DelayLink(target_host=host, target_port=int(port), one_way_s=0)
+                links[node.name] = await stack.enter_async_context(link)
             hooks[node.name] = hooks_of(plan.directory / node.name / "node.toml")
         nodes = Nodes(cluster, links)
         stack.push_async_callback(nodes.close)

@@ -8,9 +8,10 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
+from chaos import packets
 from chaos.api import ApiWorkload
 from chaos.backlog import BacklogWorkload
-from chaos.faults import CLUSTER_FAULTS
+from chaos.faults import CLUSTER_FAULTS, links
 from chaos.stage import Fault, Workload
 
 FOLDER = Path(__file__).with_name("scenarios")
@@ -45,6 +46,7 @@ class Scenario(BaseModel):
     )
     faults: tuple[str, ...] | None = None
     """None: all faults of the cluster and of the workloads."""
+    network: Literal["proxies", "ipv4", "ipv6"] = "proxies"
     order: Literal["shuffled", "listed"] = "shuffled"
     repeat: bool = True
     hold_s: Range = (1.0, 5.0)
@@ -83,7 +85,14 @@ class Scenario(BaseModel):
     def faults_of(self, workloads: list[Workload]) -> list[Fault]:
         """Returns the faults of the scenario. Raises `ValueError` for an unknown name."""
         own = [fault for workload in workloads for fault in workload.faults]
-        known = {fault.name: fault for fault in (*CLUSTER_FAULTS, *own)}
+        known = {fault.name: fault for fault in (*CLUSTER_FAULTS, *packets.FAULTS, *own)}
+        if self.network != "proxies" and self.workloads != ("api",):
+            raise ValueError("workloads: only the workload api runs over real packets")
+        for fault in packets.FAULTS if self.network == "proxies" else links.FAULTS:
+            del known[fault.name]
+            if fault.name in (self.faults or ()):
+                setting = f'network = "{self.network}"'
+                raise ValueError(f"faults: {fault.name} cannot happen with {setting}")
         names = list(known) if self.faults is None else self.faults
         if unknown := [name for name in names if name not in known]:
             raise ValueError(

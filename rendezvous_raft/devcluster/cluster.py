@@ -307,14 +307,17 @@ class DevCluster:
             ):
                 raise outcome
 
-    async def _start_once(self) -> None:
+    def _plan_nodes(self) -> tuple[DevNode, ...]:
         settings = self._settings
-        self._nodes = plan_nodes(
+        return plan_nodes(
             count=settings.node_count,
             regions=settings.regions,
             base_port=settings.base_port,
             compat=settings.compat,
         )
+
+    async def _start_once(self) -> None:
+        settings, self._nodes = self._settings, self._plan_nodes()
         if settings.shard:
             self._nodes = tuple(replace(n, name=f"{settings.shard}-{n.name}") for n in self._nodes)
         store_plan = None
