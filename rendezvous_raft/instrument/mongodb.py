@@ -23,7 +23,7 @@ from threading import get_ident
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary, finalize
 
-from pymongo import AsyncMongoClient, MongoClient, timeout
+from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import (
     BulkWriteError,
     ConnectionFailure,
@@ -39,14 +39,13 @@ from rendezvous_raft.context import Session, current_session
 from rendezvous_raft.instrument import mongodb_calls
 from rendezvous_raft.instrument.mongodb_calls import READS, WRITES, Effects, Place
 from rendezvous_raft.instrument.mongodb_markers import Markers, Notes
-from rendezvous_raft.instrument.mongodb_upstream import MongoDbUpstream, primary_of
+from rendezvous_raft.instrument.mongodb_upstream import MongoDbUpstream, on_primary, primary_of
 from rendezvous_raft.instrument.ordered import OrderedInstrumentor, Snapshot, Source, Write
 from rendezvous_raft.instrument.patcher import Always, Hook
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
-from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN, RENEWAL_S
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Witness
@@ -278,13 +277,13 @@ class MongoDbInstrumentor(OrderedInstrumentor):
             has_primary = _topology(client) == TOPOLOGY_TYPE.ReplicaSetWithPrimary
             if member.description.is_writable or call.effects.written or not has_primary:
                 return False
-            return await self._has_live_primary(client, left_s)
+            return await self._has_live_primary(client, member, left_s)
 
         more = {"snapshot": snapshot, "is_replica": partial(_is_replica, member, selector)}
         source = self._source(markers, is_majority=is_majority, move=move, **more)
         return await self.reader.wait(rules, source, is_async=isinstance(client, AsyncMongoClient))
 
-    async def _has_live_primary(self, client: Any, left_s: float) -> bool:
+    async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
         """Asks the primary for an answer. pymongo takes long to notice a silent member."""
         session = current_session()
         if session is None or clock.monotonic() < self._given_up_until_s.get(session, 0.0):
@@ -293,8 +292,10 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         if id(client) in answered_s and clock.monotonic() < answered_s[id(client)] + ATTEMPT_S_MIN:
             return True
         try:
-            with suppress(), timeout(max(left_s, ATTEMPT_S_MIN)):
-                await resolved(client.admin.command("ping"))
+            limit_s = max(left_s, ATTEMPT_S_MIN)
+            await on_primary(
+                client, reader, lambda one: Markers(client, one, "admin").ping(), limit_s
+            )
         except PyMongoError:
             self._given_up_until_s[session] = clock.monotonic() + RENEWAL_S
             return False

@@ -102,6 +102,10 @@ class Markers:
         ]
         await self._write({"insert": MARKER_TABLE, "documents": documents}, connection)
 
+    async def ping(self) -> None:
+        """Waits for an answer of the member, and logs in if its pool has no idle connection."""
+        await self._command({"ping": 1})
+
     async def read_notes(self) -> Notes:
         """Returns what a writer needs. The write itself reports a member that does not answer."""
         notes = Notes(expires_s=clock.monotonic() + NOTES_S)

@@ -2,7 +2,8 @@
 
 A checkpoint advances a counter, as the marker of a write does. It runs on a connection of our own,
 which takes no place in a pool and has our time limit. That connection blocks, so with asyncio a
-thread uses it: a connection for asyncio would end with its event loop.
+thread uses it: a connection for asyncio would end with its event loop. The limit applies to each
+answer, so a login at a distant primary may take longer.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.markers import NO_CLUSTER
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.checkpoints import note_answer
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.sources import NoCheckpoint
 
@@ -47,6 +49,7 @@ class _Writer:
         await history.origin(guest, place, self.role)  # deletes old counters
         if guest.loss is not None:
             raise guest.loss
+        note_answer()
         if history.is_sharded:
             raise NoCheckpoint(NO_CLUSTER)
         counter = history.take(now_ms := history.clock.now_ms())
@@ -110,6 +113,8 @@ class RedisUpstream:
             guest = Guest(writer.connection)
             try:
                 if reader is not None:
+                    writer.connection.connect()
+                    note_answer()
                     writer.role = run_now(_role_of_primary(guest, reader))
                 branch_id = run_now(writer.commit(rule))
             except (redis.RedisError, NoCheckpoint) as error:

@@ -103,7 +103,7 @@ class MongoDbStore(_Monitored, mongodb.MongoDbStore):
         (key := self._directory / "key").write_text("OnlyForTests")
         key.chmod(0o600)
         cheap_logins = "--setParameter=scramSHA256IterationCount=5000"
-        self.server_options = ("--keyFile", str(key), cheap_logins)
+        self.server_options += ("--keyFile", str(key), cheap_logins)
         await super()._start()
         anonymous = self._clients[self.writer_region]  # It may create the first user.
 
