@@ -124,6 +124,7 @@ class Reception:
             secret=secret,
             timeout_s=check_timeout("cookie_timeout", self.cookie_timeout),
             max_age_s=check_timeout("cookie_max_age", self.cookie_max_age),
+            is_standalone=is_standalone(),
         )
 
 

@@ -10,7 +10,7 @@ from rendezvous_raft.propagation.calls import Admission, IncomingCall, RequestSt
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.drops import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.headers import combined
+from rendezvous_raft.propagation.headers import RequestSize, combined
 from rendezvous_raft.propagation.nesting import Owner, enclosing_call, is_marked
 
 Scope = MutableMapping[str, Any]
@@ -76,6 +76,7 @@ class ContextMiddleware:
                     is_secure=scope.get("scheme") == "https",
                     method=scope.get("method", "GET"),
                     own=_decoded(headers),
+                    measure=lambda: _size_of(scope),
                 ):
                     both = combined(list(_decoded(headers)), ours)
                     headers = [(name.encode("latin-1"), v.encode("latin-1")) for name, v in both]
@@ -105,6 +106,12 @@ class ContextMiddleware:
             paths=paths,
             addresses=_addresses(scope),
         )
+
+
+def _size_of(scope: Scope) -> RequestSize:
+    url_bytes = len(scope.get("path", "")) + len(scope.get("query_string", b""))
+    header_bytes = sum(len(name) + len(value) + len(": \r\n") for name, value in scope["headers"])
+    return RequestSize(url_bytes + header_bytes, _joined(scope, b"cookie", b";"))
 
 
 def _decoded(headers: list[tuple[bytes, bytes]]) -> Iterator[tuple[str, str]]:

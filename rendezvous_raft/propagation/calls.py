@@ -27,6 +27,7 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
+from rendezvous_raft.propagation.headers import RequestSize
 from rendezvous_raft.system import Logger
 from rendezvous_raft.system.clock import monotonic
 
@@ -316,7 +317,12 @@ class IncomingCall:
                 self._cookie.receive(self._cookies, session)
 
     def cookie_headers(
-        self, *, is_secure: bool, method: str, own: Iterable[tuple[str, str]]
+        self,
+        *,
+        is_secure: bool,
+        method: str,
+        own: Iterable[tuple[str, str]],
+        measure: Callable[[], RequestSize] = RequestSize,
     ) -> list[tuple[str, str]]:
         """Returns the cookie and the token if a user's request has written. See `http_headers`."""
         session = self.session
@@ -329,7 +335,7 @@ class IncomingCall:
             self._cookies, context, is_secure=is_secure, is_finished=is_finished
         )
         return self._cookie.headers(
-            cookie, method, own, self._cookies, has_token=bool(self._tokens)
+            cookie, method, own, self._cookies, has_token=bool(self._tokens), request=measure()
         )
 
     def response_headers(self) -> dict[str, str]:

@@ -9,12 +9,15 @@ A line that ends with `;s=1` has all writes of its request, so no node is asked 
 line `<time> cut` says that a recent request with writes had to make room.
 
 The signature keeps strangers from making a server wait for writes that do not exist. For callers
-that keep no cookies, the header `rendezvous-token` has the same value. `stamps.py` detects that
+that keep no cookies, the header `rendezvous-token` has such a value too. `stamps.py` detects that
 parallel responses have overwritten each other's cookie.
 
 Every release reads and writes the cookie `rendezvous`. So does a *neighbour*, which is an
 application with another secret on the same host name. Each application therefore keeps a *backup*
 of its value, in a cookie whose name follows from its secret.
+
+A server refuses a request whose headers are too long, and no response can then shrink the cookies.
+So all our cookies share one budget, and checkpoints cover the writes that do not fit.
 """
 
 from __future__ import annotations
@@ -29,29 +32,35 @@ from math import ceil
 from operator import attrgetter
 
 from rendezvous_raft.context import RendezvousContext, Session
+from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation import stamps
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
-from rendezvous_raft.propagation.drops import report_drop
-from rendezvous_raft.propagation.headers import room_beside, size_of
+from rendezvous_raft.propagation.drops import count_drop, report_drop
+from rendezvous_raft.propagation.headers import (
+    REQUEST_BUFFER_BYTES,
+    RequestSize,
+    room_beside,
+    size_of,
+)
 from rendezvous_raft.propagation.receipts import Receipts
 from rendezvous_raft.system.clock import time
 
 NAME = "rendezvous"
 TOKEN_HEADER = "rendezvous-token"  # noqa: S105 - only its name
 TWICE_BYTES_MAX = 1_500
-"""A response has a longer value only once, even if the application's own headers are short."""
+"""Only a caller that has sent a token gets a longer one."""
 BACKUP_DIGITS = 16
 """A backup has only the start of its signature, to save room in each request and response."""
 BACKUP_BYTES_MIN = 36
 """The length of a backup that has only the line `cut`."""
-THRICE_BYTES_MAX = 2_400
-"""The backup shrinks so that cookie, token and backup together stay within this length."""
-BACKUP_BYTES_MAX = THRICE_BYTES_MAX // 3
-"""A browser sends the backups of all neighbours, and nginx accepts 8 KiB of cookies."""
+COOKIES_BYTES_MAX = 1_200
+"""What the cookie, its backup and the stamps together take in a `Cookie` header."""
+GROWTH_BYTES = 512
+"""Room that our cookies leave in a request, for a longer URL and for new cookies of others."""
 REQUESTS_MAX = 8
 """Requests in a cookie. One look on the next page covers the markers of all."""
 TEXT_BYTES_MAX = 2_100
-"""Room for the longest context. Encoded, it stays well below the 4,096 bytes that browsers keep."""
+"""Room for the longest context in a token."""
 VALUE_BYTES_MAX = 4_096
 """We write no longer cookie or token, so the signature of a longer one is not computed."""
 VALUES_MAX = 64
@@ -60,11 +69,17 @@ FINISHED = ";s=1"
 CUT = "cut"
 CUT_S = 60
 """For how long after a request the cookie says that it has dropped that request."""
+NO_ROOM = (
+    "the other headers of a request or a response leave too little room for our cookies; see"
+    " docs/browsers.md"
+)
 LOST_ON_THE_WAY = (
     "a browser has got the application's cookie without ours; a wrapper or a proxy drops Set-Cookie"
     " headers, see docs/browsers.md"
 )
 
+_NAMES_BYTES = len(f"{NAME}=; {NAME}-01234567=; ")
+_UNMEASURED = RequestSize()
 _find_values = re.compile(rf";\s*{NAME}=([^;\s]*)").findall
 
 
@@ -77,6 +92,8 @@ class BrowserCookie:
     """How long all reads of a request together wait for the earlier requests."""
     max_age_s: float
     """How long the cookie names a request."""
+    is_standalone: bool = False
+    """Whether no node knows further writes of a request, so that only its markers matter."""
     _receipts: Receipts = field(default_factory=Receipts, init=False, repr=False, compare=False)
 
     def _with_lost(self, header: str) -> str:
@@ -126,7 +143,7 @@ class BrowserCookie:
             earlier.is_cut_recently = lost_until_s - self.max_age_s + CUT_S > now_s
         if cut_until_s > now_s:
             earlier.is_cut = earlier.is_cut_recently = True
-            report_drop("cookie", "no room for all recent requests")
+            count_drop("cookie")
 
     def extend(
         self, header: str, context: RendezvousContext, *, is_secure: bool, is_finished: bool = False
@@ -149,7 +166,7 @@ class BrowserCookie:
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
         older, cut_until_s, _ = self._read(header)
         lines = [newest, *filter(None, (line.without(replaced) for line in older))]
-        value = self._signed(lines, cut_until_s, TEXT_BYTES_MAX)
+        value = self._signed(lines, cut_until_s)
         return (
             f"{NAME}={value}; Max-Age={ceil(self.max_age_s)};"
             f" Path=/; HttpOnly; SameSite=Lax{'; Secure' if is_secure else ''}"
@@ -163,12 +180,13 @@ class BrowserCookie:
         received: str,
         *,
         has_token: bool,
+        request: RequestSize = _UNMEASURED,
     ) -> list[tuple[str, str]]:
         """Returns the headers that carry the result of `extend`, out of reach of shared caches.
 
-        They fit into the buffer of a proxy beside the application's headers. The backup shrinks
-        first. Then the token gives way, then the oldest requests, and then backup and stamps. For
-        a caller that may keep no cookies, backup and stamps give way first.
+        The cookies fit into the browser's next request. All headers fit into the buffer of a proxy
+        beside the application's headers. A caller that has sent a token gets the token first, and
+        any other caller gets the cookies first.
 
         Args:
             set_cookie: That result.
@@ -176,46 +194,92 @@ class BrowserCookie:
             own: The headers that the application has given the response.
             received: The `Cookie` header of the request.
             has_token: Whether the request came with a token.
+            request: Its size.
         """
         own = list(own)
         sharing = sharing_of(method, own)
         if sharing is Sharing.WANTED:  # Most caches would not store a page that sets a cookie.
             report_drop("cookie", "the response is for shared caches")
             return []
-        end, now_s = set_cookie.index(";"), time()
-        value = {"set-cookie": set_cookie, TOKEN_HEADER: set_cookie[len(NAME) + 1 : end]}
-        if sharing is Sharing.POSSIBLE:
-            value["cache-control"] = "private"
+        end = set_cookie.index(";")
+        token, attributes = set_cookie[len(NAME) + 1 : end], set_cookie[end:]
+        private = [("cache-control", "private")] * (sharing is Sharing.POSSIBLE)
+        room = room_beside(own) - size_of(private)
+        token_room = room - len(f"{TOKEN_HEADER}: \r\n")
+        sent = self._shortened(token, token_room)[0] if has_token else token
+        as_token = (
+            [(TOKEN_HEADER, sent)] if sent and (has_token or len(sent) <= TWICE_BYTES_MAX) else []
+        )
+        # Most requests are so short that a lower bound of their room is enough.
+        jar_room = REQUEST_BUFFER_BYTES - request.total_bytes - size_of(own)
+        if jar_room < COOKIES_BYTES_MAX + GROWTH_BYTES:
+            jar_room = request.room_for_cookies(own, _names(self.secret))
+        # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
+        fits_twice = 2 * size_of(as_token) + len(attributes) <= room
+        keeps_token = has_token or (fits_twice and not received)
+        cookie_room = room - size_of(as_token) * keeps_token
+        cookies = self._cookies(token, attributes, received, room=cookie_room, jar_room=jar_room)
+        if cookies:
+            self._receipts.note(own, received, token)
+        if not keeps_token and size_of(cookies) + len(token) > token_room:
+            as_token = []
+        if not as_token or sent != token:
+            report_drop("cookie", "the headers of the response leave too little room for the token")
+        return [*cookies, *as_token, *private] if cookies or as_token else []
+
+    def _cookies(
+        self, token: str, attributes: str, received: str, *, room: int, jar_room: int
+    ) -> list[tuple[str, str]]:
+        """Returns cookies that take at most `room` in the response, and `jar_room` in a request.
+
+        The backup shrinks first, and then the cookie drops requests. The list of stamps reports
+        that loss until the requests expire, in a way that the middleware of other languages reads.
+        """
+        budget = min(jar_room - GROWTH_BYTES, COOKIES_BYTES_MAX) - stamps.BYTES_MAX
+        framing = (stamps.COPIES + 3) * len(f"set-cookie: {attributes}\r\n")
+        for_values = min(budget, room - framing - stamps.NEW_BYTES_MAX) - _NAMES_BYTES
+        value, dropped_until_s = self._shortened(token, for_values - BACKUP_BYTES_MIN)
+        if not value:
+            report_drop("cookie", NO_ROOM)
+            # If only the response is full, the cookie can come alone. An old backup then stays.
+            old = _find_backup(self.secret)(f";{received}")
+            budget -= _NAMES_BYTES + len(old[1] if old else "")
+            alone = min(
+                budget - BACKUP_BYTES_MIN, room - len(f"set-cookie: {NAME}={attributes}\r\n")
+            )
+            if value := self._shortened(token, alone, cut_s=ceil(self.max_age_s))[0]:
+                return [("set-cookie", f"{NAME}={value}{attributes}")]
+            return self._only_cut(attributes, received, room=room, jar_room=jar_room)
         pairs = stamps.new_stamps(
             received,
             self.secret,
-            now_s=now_s,
+            now_s=(now_s := time()),
             expires_s=ceil(now_s + self.max_age_s),
             has_neighbour=self._read(received)[2],
+            dropped_until_s=dropped_until_s,
         )
-        attributes, backup_name = set_cookie[end:], _backup_name(self.secret)
-        stamped = [("set-cookie", pair + attributes) for pair in pairs]
-        room = room_beside(own)
-        rest = room - size_of([*stamped, ("set-cookie", f"{backup_name}={attributes}")])
-        headers = {}
-        if received and not has_token:  # a browser
-            headers = self._within(rest - BACKUP_BYTES_MIN, value, has_token=False)
-        headers = headers or self._within(room, value, has_token=has_token)
-        if "set-cookie" in headers:
-            self._receipts.note(own, received, value[TOKEN_HEADER])
-            used = size_of(headers.items())
-            if used + BACKUP_BYTES_MIN <= rest:
-                backup = self._backup(value[TOKEN_HEADER], min(rest, THRICE_BYTES_MAX) - used)
-                # A wrapper that keeps only the first or the last cookie leaves one with the value.
-                last = "set-cookie", f"{backup_name}={backup}{attributes}"
-                return [*headers.items(), *stamped, last]
-            if not has_token:
-                report_drop("cookie", "no room for the stamps of parallel requests")
-        return list(headers.items())
+        # A wrapper that keeps only the first or the last cookie leaves one with the value.
+        backup = f"{_backup_name(self.secret)}={self._backup(token, for_values - len(value))}"
+        return [("set-cookie", one + attributes) for one in (f"{NAME}={value}", *pairs, backup)]
+
+    def _only_cut(
+        self, attributes: str, received: str, *, room: int, jar_room: int
+    ) -> list[tuple[str, str]]:
+        """Returns headers that replace all our cookies with one that asks for checkpoints."""
+        name, line = _backup_name(self.secret), f"{ceil(time() + self.max_age_s)} {CUT}"
+        pair = f"{name}={_abridged(_encoded(self.secret, [line]))}"
+        new = {name: pair + attributes} if len(f"; {pair}") <= jar_room else {}
+        headers = [
+            ("set-cookie", new.get(one, f"{one}=; Max-Age=0; Path=/"))
+            for one in _names(self.secret)
+            if one in new or f"{one}=" in received
+        ]
+        while headers and size_of(headers) > room:
+            headers.pop()
+        return headers
 
     def _backup(self, token: str, bytes_max: int) -> str:
         """Returns the backup. `CUT` replaces the requests that do not fit, until they expire."""
-        bytes_max = min(bytes_max, BACKUP_BYTES_MAX)
         if len(whole := _abridged(token)) <= bytes_max:
             return whole
         value = _verified(self.secret, token)
@@ -223,34 +287,40 @@ class BrowserCookie:
         for line in value.lines:
             if (room := room - len(line.text) - 1) >= 0:
                 kept.append(line.text)
-            elif not line.text.endswith(";m="):
+            elif line.names_writes:
                 cut_until_s = max(cut_until_s, line.expires_s)
         return _abridged(_encoded(self.secret, [*kept, f"{cut_until_s} {CUT}"]))
 
-    def _within(self, room: int, headers: dict[str, str], *, has_token: bool) -> dict[str, str]:
-        """Returns the cookie and the token in at most so many bytes. Empty: nothing fits."""
-        headers, token = dict(headers), headers[TOKEN_HEADER]
-        if len(token) <= TWICE_BYTES_MAX and size_of(headers.items()) <= room:
-            return headers
-        del headers["set-cookie" if has_token else TOKEN_HEADER]
-        excess = size_of(headers.items()) - room
-        if excess <= 0:
-            report_drop("cookie", "too long for both a cookie and a token")
-            return headers
-        report_drop("cookie", "the headers of the response leave too little room")
-        shorter = self._shortened(token, len(token) - excess)
-        return {name: text.replace(token, shorter) for name, text in headers.items() if shorter}
+    def _shortened(self, token: str, bytes_max: int, cut_s: int = CUT_S) -> tuple[str, int]:
+        """Returns a value of at most this length, and when the markers that it lacks expire.
 
-    def _shortened(self, token: str, bytes_max: int) -> str:
-        """Returns a value without its oldest requests. Empty: not even the newest one fits."""
-        value = _verified(self.secret, token)
-        payload_bytes = bytes_max - len(token[token.index(".") :])
-        text_bytes = payload_bytes * 3 // 4 - len(f"\n{ceil(time())} {CUT}")
-        return self._signed([line.text for line in value.lines], value.cut_until_s, text_bytes)
+        Requests without markers give way first, then the oldest ones, and at last the markers of
+        the newest one. The value is empty if not even the id of that request fits. Its `CUT` ends
+        `cut_s` after the latest request that has given way.
+        """
+        if len(token) <= bytes_max:
+            return token, 0
+        value, dropped_until_s = _verified(self.secret, token), 0
+        (newest, *older), cut_until_s = value.lines, value.cut_until_s
+        first, room = newest.text, (bytes_max - len(token[token.index(".") :])) * 3 // 4
+        while True:
+            cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
+            if len("\n".join(texts := [first, *(one.text for one in older), *cut])) <= room:
+                return _encoded(self.secret, texts), dropped_until_s
+            if older:
+                older.remove(dropped := min(reversed(older), key=attrgetter("names_writes")))
+            elif first != (bare := newest.bare_text()):
+                dropped, first = newest, bare
+            else:
+                return "", 0
+            if dropped.names_writes:
+                dropped_until_s = max(dropped_until_s, dropped.expires_s)
+            if dropped.names_writes or not self.is_standalone:
+                cut_until_s = max(cut_until_s, dropped.expires_s - ceil(self.max_age_s) + cut_s)
 
-    def _signed(self, lines: list[str], cut_until_s: int, text_bytes_max: int) -> str:
+    def _signed(self, lines: list[str], cut_until_s: int) -> str:
         """Returns a value with as many of the first lines as fit. Empty: none fits."""
-        while lines and (len(lines) > REQUESTS_MAX or len("\n".join(lines)) > text_bytes_max):
+        while lines and (len(lines) > REQUESTS_MAX or len("\n".join(lines)) > TEXT_BYTES_MAX):
             expires_s, _, dropped = lines.pop().partition(" ")
             if not dropped.endswith(";m="):  # or later markers have replaced all that it names
                 began_s = int(expires_s) - ceil(self.max_age_s)
@@ -290,6 +360,16 @@ class _Line:
     expires_s: int
     context: RendezvousContext
     is_finished: bool
+
+    @property
+    def names_writes(self) -> bool:
+        """False if later markers have replaced all of its own. A node may know further writes."""
+        return not self.text.endswith(";m=")
+
+    def bare_text(self) -> str:
+        """Returns the line without its writes. Released readers ignore a value without lines."""
+        context = replace(self.context, unacknowledged=(), lineage=Lineage())
+        return f"{self.expires_s} {context.encode()}"
 
     def without(self, replaced: tuple[str, ...]) -> str:
         """Returns the line without the markers that were replaced. Empty: nothing is left."""
@@ -372,6 +452,11 @@ def _encoded(secret: str, lines: list[str]) -> str:
 @lru_cache(maxsize=16)
 def _backup_name(secret: str) -> str:
     return f"{NAME}-{hmac.digest(secret.encode(), b'rendezvous-backup-1', 'sha256')[:4].hex()}"
+
+
+def _names(secret: str) -> tuple[str, ...]:
+    """Returns the names of all cookies of an application, the most important one first."""
+    return _backup_name(secret), NAME, *stamps.NAMES
 
 
 @lru_cache(maxsize=16)

@@ -53,9 +53,14 @@ def counting_drops(carrier: str, on_dropped: DropHook | None) -> DropHook | None
 
 def report_drop(carrier: str, reason: str) -> None:
     """Counts a context that could not be read or sent, and warns of the first of each kind."""
+    count_drop(carrier)
+    _warn_once(carrier, reason)
+
+
+def count_drop(carrier: str) -> None:
+    """Counts a loss that a checkpoint repairs, and that therefore needs no warning."""
     if (counter := dropped_contexts()) is not None:
         counter.labels(carrier).inc()
-    _warn_once(carrier, reason)
 
 
 @cache  # the instrumentation creates a middleware for each request

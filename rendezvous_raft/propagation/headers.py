@@ -1,4 +1,4 @@
-"""Fits our headers into a response, beside those of the application.
+"""Fits our headers into a response, and our cookies into the next request.
 
 A proxy limits the size of all headers. And some wrappers around an application keep only one header
 of each name, either the first or the last. Neither may cost the application its own cookie.
@@ -6,14 +6,43 @@ of each name, either the first or the last. Neither may cost the application its
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 PROXY_BUFFER_BYTES = 4_096
 """By default, nginx turns a response with more bytes of headers into the status 502."""
+REQUEST_BUFFER_BYTES = 4_096
+"""By default, uWSGI refuses a request with more bytes of headers and CGI variables."""
+ESTIMATE_ERROR_BYTES = 64
+"""What middleware may have added to the headers of a request before we measure them."""
 SERVER_HEADERS_BYTES = 256
 """Room for the status line, and for headers that the server adds later, such as `Date`."""
 REPEATED_BYTES_MAX = 1_024
 """A longer cookie of the application is not repeated, because wrappers need room as well."""
+
+
+class RequestSize(NamedTuple):
+    """What a request takes in the buffer of its server."""
+
+    total_bytes: int = 0
+    cookies: str = ""
+    """Its `Cookie` header, which is a part of the total."""
+
+    def room_for_cookies(self, own: Iterable[tuple[str, str]], ours: Collection[str]) -> int:
+        """Returns how many bytes our cookies can take if the browser repeats this request.
+
+        Args:
+            own: The application's headers of the response, which may set further cookies.
+            ours: The names of our cookies.
+        """
+        pairs = self.cookies.split(";")
+        pairs += (text.partition(";")[0] for name, text in own if name.lower() == "set-cookie")
+        sizes = {one.partition("=")[0].strip(): len(one.strip()) + len("; ") for one in pairs}
+        others = sum(size for name, size in sizes.items() if name not in ours)
+        used, limit = self.total_bytes - len(self.cookies) + others, REQUEST_BUFFER_BYTES
+        while limit + ESTIMATE_ERROR_BYTES < max(used, self.total_bytes):  # The buffer is larger.
+            limit *= 2
+        return limit - used
 
 
 def combined(

@@ -21,6 +21,11 @@ LETTERS = "abcdefghijklmnop"
 """How the names of the stamps end. Fixed names bound the cookies of any burst of requests."""
 COPIES = 4
 """Cookies with the stamp of one response. Only the same choice, 1 of 1,820, hides all of them."""
+NAMES = (SEEN, *(f"rendezvous-{letter}" for letter in LETTERS))
+BYTES_MAX = 511
+"""What all stamps and the longest list take in a `Cookie` header."""
+NEW_BYTES_MAX = 249
+"""The same for the names and values of one response."""
 
 _find_stamps = re.compile(r"rendezvous-[a-p]=([0-9a-f]{6})").findall
 _find_list = re.compile(
@@ -45,10 +50,20 @@ def lost_until_s(header: str, secret: str, *, has_neighbour: bool = False) -> in
 
 
 def new_stamps(
-    header: str, secret: str, *, now_s: float, expires_s: int, has_neighbour: bool = False
+    header: str,
+    secret: str,
+    *,
+    now_s: float,
+    expires_s: int,
+    has_neighbour: bool = False,
+    dropped_until_s: int = 0,
 ) -> list[str]:
-    """Returns `name=value` of the cookies that go with a response to a `Cookie` header."""
+    """Returns `name=value` of the cookies that go with a response to a `Cookie` header.
+
+    `dropped_until_s` is the expiry of the writes for which this response's cookie has no room.
+    """
     stamp, until_s = os.urandom(3).hex(), lost_until_s(header, secret, has_neighbour=has_neighbour)
+    until_s = max(until_s, dropped_until_s)
     seen = [stamp, *dict.fromkeys(_find_stamps(header)[-len(LETTERS) :])]
     text = f"{expires_s}.{until_s if until_s > now_s else 0}.{'-'.join(seen)}"
     choices, turns = _choices(os.getpid())

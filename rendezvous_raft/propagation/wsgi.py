@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from io import BytesIO
 from typing import TYPE_CHECKING, cast
 from wsgiref.util import FileWrapper
@@ -20,7 +21,7 @@ from rendezvous_raft.context import (
 from rendezvous_raft.propagation.calls import Admission, Hold, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.drops import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.headers import combined
+from rendezvous_raft.propagation.headers import RequestSize, combined
 from rendezvous_raft.propagation.nesting import Owner, enclosing_call, is_marked
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ if TYPE_CHECKING:
 
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
 _ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
+_is_sent = lru_cache(maxsize=1_000)(
+    re.compile(r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SERVER_|SSL_|UWSGI_").match
+)
+"""Tells the variables that a web server sends from those of the process and of frameworks."""
 
 
 class ContextMiddleware:
@@ -81,6 +86,7 @@ class ContextMiddleware:
                 is_secure=environ.get("wsgi.url_scheme") == "https",
                 method=environ.get("REQUEST_METHOD", "GET"),
                 own=headers,
+                measure=lambda: _size_of(environ),
             )
             write = start_response(status, combined(headers, new) if new else headers, *exc_info)
             return write if call.hold is None else partial(_write_later, call.hold, write)
@@ -130,6 +136,16 @@ class ContextMiddleware:
             paths=paths,
             addresses=filter(None, map(environ.get, _ADDRESSES)),
         )
+
+
+def _size_of(environ: WSGIEnvironment) -> RequestSize:
+    """Measures a request as uWSGI does: each variable takes four bytes for its two lengths."""
+    sizes = [
+        len(name) + len(value) + 4
+        for name, value in environ.items()
+        if type(value) is type(name) is str and _is_sent(name)
+    ]
+    return RequestSize(sum(sizes), environ.get("HTTP_COOKIE", ""))
 
 
 def _write_later(hold: Hold, write: Callable[[bytes], object], part: bytes) -> object:

@@ -80,12 +80,15 @@ def waits(server):
     return sum(call.method == "wait_request" for call in server.calls)
 
 
-def test_a_page_waits_once_for_each_recent_write(browser, rendezvous_server):
-    for _ in range(20):
+@pytest.mark.parametrize(("posts", "counted"), [(4, {}), (20, {"cookie": 1})])
+def test_a_page_waits_once_for_each_recent_write(browser, rendezvous_server, posts, counted):
+    for _ in range(posts):
         browser.post("/")
     rendezvous_server.become_visible("orders")
+    before = Counter(reads_without_evidence())
     assert "set-cookie" not in browser.get("/").headers
-    assert waits(rendezvous_server) == cookie.REQUESTS_MAX
+    assert waits(rendezvous_server) == 4
+    assert Counter(reads_without_evidence()) - before == counted
 
 
 @pytest.mark.parametrize("error", [None, Unavailable("down"), WrongCluster("restored")])

@@ -78,6 +78,8 @@ def test_our_headers_fit_beside_those_of_the_application(carrier):
             size = own_bytes + sum(len(name) + len(text) + 4 for name, text in added)
             assert size + 256 < (4_096 if own_bytes < 4_096 else 8_192)
             added = dict(reversed(added))  # the first of each name
+            if carrier == "tokens" and "rendezvous-token" in added:
+                added.pop("set-cookie", None)
             header = added.get("set-cookie") or f"rendezvous={added['rendezvous-token']}"
             header = header.partition(";")[0]
             JAR.receive(header, following := Session.private("next"))

@@ -20,6 +20,12 @@ NEIGHBOUR = cookie.BrowserCookie(secret="n" * 16, timeout_s=1, max_age_s=600)
 BACKUP = backup_name(COOKIE.secret)
 
 
+@pytest.fixture
+def room_for_all(monkeypatch):
+    """Leaves an overwrite as the only cause of a loss. `test_cookie_sizes.py` has the others."""
+    monkeypatch.setattr(cookie, "COOKIES_BYTES_MAX", 2_400)
+
+
 def header_of(jar):
     return "; ".join(f"{name}={value}" for name, value in jar.items())
 
@@ -147,6 +153,7 @@ def test_a_receipt_expires_and_gives_way(monkeypatch):
 
 
 @pytest.mark.parametrize("overlap", [0, 0.3])
+@pytest.mark.usefixtures("room_for_all")
 def test_two_applications_on_one_host_name_keep_their_writes_apart(overlap):
     for seed in range(30):
         choose, jar, in_flight = random.Random(seed), {}, []
@@ -164,13 +171,12 @@ def test_two_applications_on_one_host_name_keep_their_writes_apart(overlap):
                 assert (overlap and named <= markers) if is_cut else named == markers, seed
 
 
-@pytest.mark.parametrize(("requests", "others"), [(8, 0), (1, 16)])
+@pytest.mark.parametrize(("requests", "others"), [(3, 0), (1, 3)])
 def test_a_checkpoint_covers_what_the_backup_has_no_room_for(requests, others, monkeypatch):
     monkeypatch.setattr(cookie, "time", lambda: now_s)
     jar, now_s = {"theme": "dark"}, 1_800_000_000
     for _ in range(requests):
         jar |= write(jar, others=others)[1]
-    assert cookie.BACKUP_BYTES_MIN <= len(jar[BACKUP]) <= cookie.BACKUP_BYTES_MAX
     assert not known_to(COOKIE, jar)[1]
     jar |= write(jar, NEIGHBOUR)[1]
     now_s += 599
@@ -198,6 +204,7 @@ def test_no_burst_makes_the_cookies_grow():
     assert len(header_of(jar)) < 512
 
 
+@pytest.mark.usefixtures("room_for_all")
 def test_a_loss_ends_when_the_lost_write_would_have_expired(monkeypatch):
     monkeypatch.setattr(cookie, "time", lambda: 1_000 + age_s)
     age_s, seen = 0, {}
@@ -209,6 +216,7 @@ def test_a_loss_ends_when_the_lost_write_would_have_expired(monkeypatch):
     assert seen == {59: (True, True), 61: (True, False), 599: (True, False), 601: (False, False)}
 
 
+@pytest.mark.usefixtures("room_for_all")
 def test_a_server_without_stamps_takes_turns_with_one_that_has_them():
     jar = {}
     for number in range(1, 7):

@@ -1,0 +1,147 @@
+"""Our cookies never lock a browser out. The browser and the buffer of uWSGI are stand-ins."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from rendezvous_raft.context import Session, current_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.propagation import asgi, cookie, stamps, wsgi
+from rendezvous_raft.protocol.ids import IdFactory
+
+SITE = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=600)
+ORIGIN = "p.12345678.12345678.0123456789"
+
+
+class Browser:
+    def __init__(self, other_bytes=0, site=SITE):
+        self.jar, self.needed, self.site = {"other": "x" * other_bytes}, set(), site
+        self.edge = Arrivals(start_requests=True, cookie=site)
+
+    def header(self, prefix=""):
+        return "; ".join(f"{name}={self.jar[name]}" for name in self.jar if name.startswith(prefix))
+
+    def variables(self):
+        return {"REQUEST_METHOD": "POST", "PATH_INFO": "/" * 500, "HTTP_COOKIE": self.header()}
+
+    def request_bytes(self):
+        return sum(2 + len(name) + 2 + len(text) for name, text in self.variables().items())
+
+    def write(self, count):
+        for number in range(count):
+            self.needed.add(marker := IdFactory().branch_id(f"shop{number}"))
+            current_session().name_marker(marker, ORIGIN, is_registered=False)
+
+    def post(self, count=1, own=(), *, replaces_and_sends_task=False):
+        def app(_, start_response):
+            if replaces_and_sends_task:
+                current_session().note_replaced(self.needed)
+                self.needed = set()
+            self.write(count)
+            if replaces_and_sends_task:
+                current_session().context.encode()
+            start_response("200 OK", list(own))
+            return []
+
+        environ = self.variables() | {"OF_THE_PROCESS": "x" * 2_000, "wsgi.url_scheme": "https"}
+        wsgi.ContextMiddleware(app, admission=self.edge)(environ, lambda _, new: self.keep(new))
+
+    def keep(self, headers):
+        for text in (text for name, text in headers if name.lower() == "set-cookie"):
+            name, self.jar[name] = text.partition(";")[0].split("=")
+            if "Max-Age=0" in text:
+                del self.jar[name]
+
+    def protection(self, site=None):
+        (site or self.site).receive(self.header(), page := Session.private("page"))
+        if page.earlier is None:
+            return "none"
+        named = {marker for one in page.earlier.sessions for marker in one.markers}
+        return (
+            "checkpoint" if page.earlier.is_cut else "markers" if self.needed <= named else "none"
+        )
+
+
+@pytest.fixture
+def drops(monkeypatch):
+    drops = []
+    monkeypatch.setattr(cookie, "report_drop", lambda *drop: drops.append(drop))
+    return drops
+
+
+@pytest.mark.parametrize("count", [1, 3, 12])
+def test_a_request_that_fits_without_our_cookies_fits_with_them(drops, monkeypatch, count):
+    monkeypatch.setattr(cookie, "time", lambda: now_s)
+    for other_bytes in (*range(0, 3_400, 89), *range(3_460, 3_535, 7)):
+        browser, now_s = Browser(other_bytes), 1_800_000_000
+        has_room = browser.request_bytes() <= 4_096 - 60
+        for _ in range(10):
+            drops.clear()
+            browser.post(count)
+            assert browser.request_bytes() <= 4_096
+            now_s += 65
+            assert browser.protection() != "none" if has_room else drops
+
+
+@pytest.mark.parametrize("own_bytes", [0, 2_700, 3_100])
+@pytest.mark.parametrize("count", [1, 2, 3, 12])
+def test_all_our_cookies_stay_within_1200_bytes_after_any_burst(count, own_bytes):
+    browser = Browser()
+    for turn in range(10):
+        browser.jar |= {name: f"{n:06}" for n, name in enumerate(stamps.NAMES[1:])}
+        browser.post(count, [("Link", "x" * own_bytes * (turn % 2))])
+        assert len(browser.header("rendezvous")) <= 1_200
+
+
+@pytest.mark.parametrize(("is_standalone", "expected"), [(True, "markers"), (False, "checkpoint")])
+def test_old_requests_that_have_sent_tasks_matter_only_to_a_cluster(drops, is_standalone, expected):
+    browser = Browser(site=replace(SITE, is_standalone=is_standalone))
+    for _ in range(12):
+        browser.post(replaces_and_sends_task=True)
+    assert (browser.protection(), drops) == (expected, [])
+
+
+@pytest.mark.parametrize("other_bytes", [0, 1_500, 4_000])
+def test_a_browser_with_room_needs_no_checkpoint(drops, other_bytes):
+    browser = Browser(other_bytes)
+    browser.post(), browser.post()
+    assert (browser.protection(), drops) == ("markers", [])
+
+
+def test_our_cookies_make_room_for_a_new_cookie_of_the_application_and_return(monkeypatch):
+    browser, now_s = Browser(), cookie.time()
+    browser.post(), browser.post(own=[("Set-Cookie", f"session={'x' * 3_400}; Path=/")])
+    assert browser.request_bytes() <= 4_096
+    browser.post(own=[("Set-Cookie", "session=; Max-Age=0")])
+    assert (cookie.NAME in browser.jar, browser.protection()) == (True, "checkpoint")
+    monkeypatch.setattr(cookie, "time", lambda: now_s + 1_200)
+    browser.needed.clear()
+    browser.post()
+    assert browser.protection() == "markers"
+
+
+def test_two_applications_together_fit_and_keep_their_writes():
+    first, second = Browser(1_900), Browser(site=replace(SITE, secret="n" * 16))
+    second.jar = first.jar
+    second.post()
+    for browser in (first, second) * 5:
+        browser.post()
+        assert browser.request_bytes() <= 4_096
+        assert "none" not in {first.protection(), second.protection()}
+
+
+@pytest.mark.parametrize(("other_bytes", "expected"), [(0, "markers"), (3_900, "checkpoint")])
+async def test_asgi_measures_the_request_too(other_bytes, expected):
+    async def app(_scope, _receive, send):
+        browser.write(1)
+        await send({"type": "http.response.start"})
+
+    async def keep(message):
+        browser.keep((name.decode(), text.decode()) for name, text in message["headers"])
+
+    browser = Browser(other_bytes)
+    scope = {"type": "http", "headers": [(b"cookie", browser.header().encode())]}
+    await asgi.ContextMiddleware(app, admission=browser.edge)(scope, None, keep)
+    assert browser.protection() == expected
