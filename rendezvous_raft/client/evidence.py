@@ -51,6 +51,7 @@ class Reason(enum.StrEnum):
     NO_CHECKPOINT = "no_checkpoint"
     UNKNOWN_DRIVER = "unknown_driver"
     OWN_TRANSACTION = "own_transaction"
+    BUSY_SCRIPT = "busy_script"
 
 
 _log = Logger(__name__)
@@ -133,7 +134,7 @@ def count(reason: Reason, warning: str = "") -> None:
         counter.labels(reason.value).inc()
     if warning:
         _log.warning("Reading although data may be missing (%s): %s", reason.value, warning)
-    else:
+    elif reason is not Reason.BUSY_SCRIPT:  # A report on a healthy replica logs no warning.
         _totals.note_change()
 
 

@@ -16,7 +16,6 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.unmatched import Unmatched
 from rendezvous_raft.tracking.blocks import is_suppressed, is_tracked, tracks_any
 from rendezvous_raft.tracking.flavors import resolved, run_now
-from rendezvous_raft.tracking.lasting import LastingSession
 from rendezvous_raft.tracking.sources import Snapshot, Source, StaleSnapshot
 from rendezvous_raft.tracking.writes import Write
 
@@ -62,8 +61,6 @@ async def checkpoint_async(connection: object) -> None:
             f"no checkpoint was written: no rule is for this {type(connection).__name__}. Pass a"
             " connection to the primary of an instrumented database"
         )
-    if isinstance(session := current_session(), LastingSession):
-        session.note_checkpoint()
 
 
 class OrderedInstrumentor(Instrumentor):

@@ -157,12 +157,14 @@ def _encoded(*others: Session | None) -> str:
     return Lineage(markers, sessions[0].unnamed).encode(MARKERS_BYTES_MAX) if markers else ""
 
 
-def _decoded(text: str, serves_others: Callable[[], bool] = _serves_others) -> LastingSession:
-    lineage = Lineage.decode(text) or Lineage()
-    markers = dict(lineage.markers)
-    session = LastingSession(arrivals.new_request_id, markers, serves_others, arrivals.has_received)
-    if lineage.unnamed:
-        session.note_loss()
+def _decoded(text: str, *, is_in_pool: bool = False) -> LastingSession:
+    markers, new_id = dict((Lineage.decode(text) or Lineage()).markers), arrivals.new_request_id
+    if not is_in_pool:
+        return LastingSession(new_id, markers, _serves_others, arrivals.has_received)
+    # The function is a script, even in the fork of a server. All functions share one allowance.
+    session = LastingSession(new_id, markers, lambda: False, lambda: False)
+    if isinstance(of_process := context.outside_session(), LastingSession):
+        session.allowances = of_process.allowances
     return session
 
 
@@ -238,7 +240,7 @@ def _run_in(session: Session | None, function: Hook, /, *arguments: Any, **optio
 
 
 def _run_after(text: str, function: Hook, /, *arguments: Any, **options: Any) -> Any:
-    return _run_in(_decoded(text, lambda: False), function, *arguments, **options)
+    return _run_in(_decoded(text, is_in_pool=True), function, *arguments, **options)
 
 
 def _run_fresh(function: Hook, /, *arguments: Any, **options: Any) -> Any:

@@ -5,8 +5,7 @@ Such code can run for weeks. So its session keeps nothing that grows or stays wr
 - It holds only markers, which belong to no request and no user. They expire, and have a limit.
 - It never talks to a cluster, like a standalone process.
 - Each context that leaves it begins a new request, so the receivers do not wait for each other.
-- If it cannot name a write, its reads need a checkpoint or are counted, for a while.
-  They never fail.
+- Its reads may need the writes of anybody, so each takes a checkpoint or is counted. None fails.
 """
 
 from __future__ import annotations
@@ -27,8 +26,6 @@ from rendezvous_raft.tracking.sources import LOOK_MAX
 
 LIFETIME_S = 600.0
 """How long a marker stays at least, as in the cookie of `init`. A failover may lose its write."""
-SCRIPT_S = 60.0
-"""Code that still runs so long after its first write may be a worker that polls for jobs."""
 SWEEP_S = 10.0
 """How often a session looks for expired markers."""
 
@@ -46,15 +43,13 @@ class LastingSession(Session):
     __slots__ = (
         "_expiries_s",
         "_has_served",
-        "_incomplete_until_s",
         "_new_id",
-        "_original",
         "_serves_others",
         "_sweep_s",
-        "_trusted_until_s",
         "allowances",
     )
     is_lasting = True
+    unprotected = Reason.NO_REQUEST
 
     def __init__(
         self,
@@ -69,23 +64,9 @@ class LastingSession(Session):
         self.allowances: dict[str, Any] = {}
         """What `starts.py` remembers of each replica."""
         self._expiries_s: dict[str, float] = {}
-        self._incomplete_until_s = self._sweep_s = -math.inf
-        self._original = self
-        """Differs in the copy that `fresh_from_now` returns."""
-        self._trusted_until_s = math.inf
+        self._sweep_s = -math.inf
         self.inherit(markers)
         _all.add(self)
-
-    @property
-    def unprotected(self) -> str:  # type: ignore[override]
-        """See `Session.unprotected`. Only the reads that follow a script's own writes are safe."""
-        is_safe = clock.monotonic() < self._trusted_until_s and self._progress.markers
-        return "" if is_safe and self.is_complete and self.is_script else Reason.NO_REQUEST
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether its markers stand for all its recent writes."""
-        return self._incomplete_until_s <= clock.monotonic()
 
     @property
     def is_script(self) -> bool:
@@ -129,18 +110,10 @@ class LastingSession(Session):
         self, branch_id: str, origin: str, *, is_registered: bool, is_open: bool = False
     ) -> None:
         """See `Session.name_marker`. If one look cannot take them all, the oldest gives way."""
-        if self._trusted_until_s == math.inf:  # The first write is trusted as a checkpoint is.
-            self.note_checkpoint()
         with self._progress.lock:
             super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
             if len(self._progress.markers) > LOOK_MAX:
                 self.drop_markers(list(islice(self._progress.markers, 1)))
-                self.note_loss()
-
-    def note_checkpoint(self) -> None:
-        """Notes that the code takes care of the writes of others."""
-        self._trusted_until_s = clock.monotonic() + SCRIPT_S
-        self._original._trusted_until_s = self._trusted_until_s  # noqa: SLF001
 
     def learn(self, answer: RendezvousContext) -> None:
         """Adds the markers in a response or a result, whichever request it belongs to."""
@@ -148,17 +121,9 @@ class LastingSession(Session):
         self.inherit(other.markers)
         self.drop_markers((answer.lineage or Lineage()).replaced)
         self._progress.others_open |= other.others_open
-        if other.unnamed:
-            self.note_loss()
 
-    def note_loss(
-        self,
-        *,
-        in_response: bool = False,  # noqa: ARG002 - all losses end alike
-        may_repair: bool = True,  # noqa: ARG002
-    ) -> None:
-        """Notes a write that no marker of this session stands for."""
-        self._original._incomplete_until_s = clock.monotonic() + LIFETIME_S  # noqa: SLF001
+    def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:
+        """Does nothing: the checkpoint of each read also covers the writes without a marker."""
 
     def end(self) -> None:
         """Does nothing: the session ends with its process or thread."""

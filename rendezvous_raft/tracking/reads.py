@@ -162,7 +162,7 @@ class Reader:
         """
         if session.reads is not None or self.observes or not rule.trust_connection:
             return None  # after one wait, the request probably has to wait again
-        if session.is_lasting and (session.unprotected or rule.fresh) and self._starting(session):
+        if session.is_lasting and self._starting(session):
             return None
         prefix, earlier = branch_prefix(rule.service), session.earlier
         if _fresh_since_s(session, rule) is not None or (earlier and earlier.is_cut):

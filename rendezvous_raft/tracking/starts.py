@@ -2,12 +2,11 @@
 
 Such code has no request, so nobody knows which writes it needs: a loop that polls for jobs looks
 like a report. A checkpoint that begins after the read itself is right for both. That is expensive,
-so the reads of each replica have an allowance for each minute:
+so the reads of each replica have an allowance for each minute.
 
-1. At first, each read takes a checkpoint.
-2. Then the reads of a script share one for `SHARED_S`. A server may be handling requests that we do
-   not see, so its reads skip this step.
-3. After a failure, or if the waits slow the script down too much, reads are counted.
+One invariant holds: a read has its own checkpoint, or is counted. Beyond the allowance, only a
+sample of the reads takes checkpoints, which show whether the replica is healthy. If it is, the
+other reads count as `busy_script` and log no warning. Otherwise they count as `no_request`.
 
 Unless its rule is fresh, the application has not asked for these checkpoints. So the read waits
 only briefly, and stays on its replica: a nightly report must not end up on the primary.
@@ -24,18 +23,25 @@ from rendezvous_raft.client import evidence
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import unprotected
+from rendezvous_raft.tracking.budgets import memory_of
 from rendezvous_raft.tracking.demands import Cause, Demand
-from rendezvous_raft.tracking.lasting import SCRIPT_S, LastingSession
+from rendezvous_raft.tracking.lasting import LastingSession
 from rendezvous_raft.tracking.sources import Rule, Source
 
+SCRIPT_S = 60.0
+"""The period of an allowance."""
 READS_MAX = 1_000
 """Reads of one replica that get a checkpoint each, within `SCRIPT_S`."""
 PATIENCE_S = 2.0
-"""How long a replica may take for one checkpoint. Reads that have waited so long begin to share."""
-SHARED_S = 1.0
-"""How long a checkpoint serves further reads after the replica has shown it."""
+"""How long a replica may take for one checkpoint. A starting server has this time for all."""
 WAITS_S_MAX = 10.0
-"""How long a script waits for all its checkpoints, within `SCRIPT_S`."""
+"""How long a script waits for checkpoints within `SCRIPT_S`, before it takes only samples."""
+SAMPLE_S = 1.0
+"""The shortest pause between two samples."""
+SAMPLE_SHARE = 0.05
+"""The share of its time that a script spends on samples."""
+HEALTHY_LAG_S = 0.15
+"""A replica lags if it takes longer, on average, to show a checkpoint after its commit."""
 FREE_S = 0.01
 """What a checkpoint takes on healthy servers. The allowance pays only for the rest of a wait."""
 SERVERS_MAX = 1_000
@@ -44,8 +50,8 @@ SAME_READ_S = 1.0
 """The longest time between the wait that chooses a server, and the final wait of the same read."""
 
 _TOO_SLOW = (
-    f"it has waited more than {WAITS_S_MAX:g} s for checkpoints in this minute. Check the"
-    " replica's lag, or put the code into a `fresh()` block, which waits once"
+    "its replica lags too much for a checkpoint before each read. Check the replica's lag, or put"
+    " each job or the whole report into a `fresh()` block"
 )
 
 _chosen: ContextVar[tuple[str, float, float]] = ContextVar(
@@ -61,10 +67,10 @@ class _Allowance:
     until_s: float
     checkpoints: int = 0
     waited_s: float = 0.0
+    lagged_s: float = 0.0
+    """The part of the waits that has followed the commits. Distance alone adds nothing to it."""
     has_failed: bool = False
-    since_s: float = -math.inf
-    """The moment of the latest checkpoint."""
-    shared_until_s: float = -math.inf
+    next_sample_s: float = -math.inf
 
 
 class StartingRead:
@@ -76,7 +82,7 @@ class StartingRead:
         self._has_failed = self._takes_checkpoint = self._continues = False
         snapshot = source.snapshot
         self._is_covered = snapshot is not None and snapshot.is_current
-        self._is_counted = is_replica and bool(session.unprotected) and not self._is_covered
+        self._is_counted = is_replica and not self._is_covered
         self.since_s: float | None = None
         """The read would be counted without a checkpoint that began after this moment."""
         if self._is_counted and not (snapshot and snapshot.is_taken):
@@ -102,8 +108,10 @@ class StartingRead:
         if self.since_s is not None and (is_over or not self._continues):
             _chosen.set(("" if is_over else source.server, self.since_s, now_s + SAME_READ_S))
         if allowance is not None and self._takes_checkpoint:
-            allowance.waited_s += max(now_s - self._began_s - FREE_S, 0.0)
-            allowance.shared_until_s = now_s + SHARED_S
+            waited_s, used = now_s - self._began_s, memory_of(self._session).last_used
+            allowance.waited_s += max(waited_s - FREE_S, 0.0)
+            allowance.lagged_s += min(now_s - used.ended_s, waited_s) if used else 0.0
+            allowance.next_sample_s = now_s + max(SAMPLE_S, waited_s / SAMPLE_SHARE)
         if is_final and not has_moved:
             if self._is_counted and rules:
                 self._count(rules[0].service)
@@ -114,9 +122,12 @@ class StartingRead:
         allowance = self._allowance
         if allowance is not None and allowance.has_failed:  # That read has named the cause.
             evidence.count(Reason.NO_REQUEST)
+        elif allowance is None or self._began_s >= allowance.until_s:
+            unprotected.count(Reason.NO_REQUEST, service)
+        elif allowance.lagged_s > HEALTHY_LAG_S * allowance.checkpoints:
+            unprotected.count(Reason.NO_REQUEST, service, _TOO_SLOW)
         else:
-            is_slow = allowance is not None and allowance.waited_s >= WAITS_S_MAX
-            unprotected.count(Reason.NO_REQUEST, service, _TOO_SLOW if is_slow else "")
+            evidence.count(Reason.BUSY_SCRIPT)
 
     def _choose_moment(self) -> float | None:
         session, server, now_s = self._session, self._source.server, self._began_s
@@ -133,15 +144,13 @@ class StartingRead:
             return since_s
         if allowance.has_failed or now_s >= allowance.until_s:
             return None
-        if allowance.checkpoints >= READS_MAX or allowance.waited_s >= PATIENCE_S:
-            # A shared checkpoint could precede a write of the script that no marker stands for.
-            if not (session.is_script and session.is_complete) or allowance.waited_s >= WAITS_S_MAX:
-                return None
-            if now_s < allowance.shared_until_s:
-                return allowance.since_s
+        waits_s_max = WAITS_S_MAX if session.is_script else PATIENCE_S
+        is_spent = allowance.checkpoints >= READS_MAX or allowance.waited_s >= waits_s_max
+        if is_spent and now_s < allowance.next_sample_s:
+            return None
         self._takes_checkpoint = True
         allowance.checkpoints += 1
-        allowance.since_s, allowance.shared_until_s = now_s, now_s + SHARED_S
+        allowance.next_sample_s = now_s + SAMPLE_S
         return now_s
 
 

@@ -50,11 +50,13 @@ def note_read(rules: Sequence[Rule], *, is_replica: bool, has_source: bool = Tru
     if not (name and rules and (claim_missing_context() or is_replica)):
         return
     reason, service = Reason(name), rules[0].service
-    if observations.is_on():
+    start = session if isinstance(session, LastingSession) and session.is_starting else None
+    if not observations.is_on():
+        if not (has_source and start):
+            count(reason, service)
+    elif not (start and start.is_script and start.markers):  # Its markers judge such a read.
         finding = observations.Finding.UNPROTECTED
         observations.note(finding, service, place_in_application(), f"it runs {_CAUSES[reason]}")
-    elif not (has_source and isinstance(session, LastingSession) and session.is_starting):
-        count(reason, service)
 
 
 def count(reason: Reason, service: str, detail: str = "") -> None:

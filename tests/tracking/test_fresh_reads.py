@@ -11,6 +11,7 @@ from support.generated_rules import Costs, generated
 from support.process_state import forget
 
 from rendezvous_raft import InvalidArgument, RendezvousContext, use_context
+from rendezvous_raft.client import evidence
 from rendezvous_raft.context import use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.instrument import Rule, fresh
@@ -19,8 +20,9 @@ from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import checkpoints, reads, starts, unprotected
 from rendezvous_raft.tracking.flavors import run_now
-from rendezvous_raft.tracking.lasting import SCRIPT_S, LastingSession
+from rendezvous_raft.tracking.lasting import LastingSession
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Source
+from rendezvous_raft.tracking.starts import SCRIPT_S
 
 
 class Replica:
@@ -249,8 +251,8 @@ def starting(*, is_server=False):
 @pytest.mark.parametrize(
     ("kind", "minutes"),
     [
-        ("script", [(100, 0), (200, 0)]),
-        ("fresh script", [(100, 0), (200, 0)]),
+        ("script", [(100, 10), (200, 20)]),
+        ("fresh script", [(100, 10), (200, 20)]),
         ("migration", [(100, 10), (200, 20)]),
         ("server", [(100, 10), (100, 120)]),
     ],
@@ -268,40 +270,64 @@ def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypat
             replica.sleep(SCRIPT_S)
 
 
-@pytest.mark.parametrize(
-    ("lag_s", "own", "is_fresh"),
-    [(0.005, 1_000, False), (0, 1_000, True), (0.1, 23, False), (0.1, 23, True)],
-)
-def test_a_busy_command_is_quiet_and_shares_a_checkpoint_for_a_second(
-    replica, costs, lag_s, own, is_fresh
+@pytest.mark.parametrize("lag_s", [0, 0.05, 0.2, 1.5, 3])
+@pytest.mark.parametrize("pause_s", [0.001, 0.4])
+@pytest.mark.parametrize("kind", ["reader", "writer", "fresh", "server"])
+def test_each_read_of_a_script_has_all_earlier_commits_or_is_counted(
+    replica, costs, monkeypatch, lag_s, pause_s, kind
 ):
-    replica.lag_s, rule, ages_s = lag_s, Rule(service="shop", **generated(), fresh=is_fresh), []
-    with starting():
-        for _ in range(own + 110):
-            replica.sleep(0.02)
-            began_s = replica.now_s
+    monkeypatch.setattr(starts, "READS_MAX", 60)
+    monkeypatch.setattr(reads, "STEADY_PAUSE_S", 0.1)
+    replica.lag_s, rule = lag_s, Rule(service="shop", **generated(), fresh=kind == "fresh")
+    with starting(is_server=kind == "server") as session:
+        if kind == "writer":
+            session.inherit({run_now(replica.commit(rule, 0)): ""})
+        for _ in range(200):
+            replica.sleep(pause_s)
+            checkpoint_count, counted = len(replica.committed_s), costs.counted.total()
+            is_protected = (
+                replica.read(rule) >= lag_s and len(replica.committed_s) > checkpoint_count
+            )
+            is_in_time = lag_s < starts.PATIENCE_S
+            assert (
+                (not is_protected)
+                <= costs.counted.total() - counted
+                <= 1 - (is_protected and is_in_time)
+            )
+
+
+@pytest.mark.parametrize(("lag_s", "round_trip_s"), [(0, 0), (0.05, 0), (0, 0.3)])
+@pytest.mark.parametrize("is_server", [False, True])
+def test_a_healthy_report_or_start_logs_no_warning(
+    replica, costs, monkeypatch, lag_s, round_trip_s, is_server
+):
+    async def commit_far_away(*arguments):
+        replica.sleep(round_trip_s)
+        return await Replica.commit(replica, *arguments)
+
+    monkeypatch.setattr(evidence._totals, "note_change", lambda: pytest.fail("totals are due"))
+    replica.lag_s, replica.commit = lag_s, commit_far_away
+    rule = Rule(service="shop", **generated())
+    with starting(is_server=is_server):
+        for _ in range(1_100):
             replica.read(rule)
-            ages_s.append(began_s - max(replica.committed_s.values()))
-    assert (costs.counted, costs.warnings) == ({}, [])
-    assert max(ages_s[:own]) < 0 < ages_s[own], "the first reads have a checkpoint each"
-    assert max(ages_s) == pytest.approx(1 + lag_s, abs=0.03)
-    assert len(replica.committed_s) == own + 2
+    assert costs.counted == {"busy_script": 1_100 - len(replica.committed_s)}
+    assert not costs.warnings
 
 
 @pytest.mark.parametrize("is_fresh", [False, True])
-def test_a_busy_command_is_counted_from_a_second_after_its_replica_has_stopped(
+def test_a_busy_command_warns_a_second_after_its_replica_has_stopped(
     replica, costs, monkeypatch, is_fresh
 ):
     monkeypatch.setattr(starts, "READS_MAX", 1)
-    rule, totals = Rule(service="shop", **generated(), fresh=is_fresh), []
+    rule = Rule(service="shop", **generated(), fresh=is_fresh)
     with starting():
         replica.read(rule)
         replica.look = lambda _, ids: [one for one in ids if one == "shop-0"]
         for pause_s in (0.9, 0.1, 0, 30):
             replica.sleep(pause_s)
             replica.read(rule)
-            totals.append(costs.counted.total())
-    assert totals == [0, 1, 2, 3]
+    assert (costs.counted["busy_script"], costs.counted.total()) == (1, 4)
     assert "lacks the write" in costs.warnings[0]
 
 
@@ -334,10 +360,10 @@ def test_a_command_without_checkpoints_names_the_cause_once(replica, costs, monk
 
 @pytest.mark.parametrize(
     ("lag_s", "is_down", "waited_s", "counted"),
-    [(0.3, False, 2.1, 0), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
+    [(0.3, False, 10.6, 15), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
 )
 @pytest.mark.parametrize("fields", [{}, {"fresh": True, "fresh_paths": ["/keys"]}])
-def test_a_command_that_is_not_fresh_waits_little_and_never_moves(
+def test_a_command_that_is_not_fresh_waits_a_bounded_time_and_never_moves(
     replica, costs, fields, lag_s, is_down, waited_s, counted
 ):
     replica.lag_s, replica.is_down = lag_s, is_down

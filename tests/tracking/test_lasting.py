@@ -56,7 +56,7 @@ def test_the_open_transaction_of_a_callee_is_remembered(world):
 def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_allowance(server, monkeypatch):
     monkeypatch.setattr(starts, "READS_MAX", 1)
     session = starting(committed := server.write(), is_server=True)
-    assert [server.read(session)[0] for _ in "12"] == ["read", "no_request"]
+    assert [server.read(session)[0] for _ in "12"] == ["read", "busy_script"]
     begin_write(session)
 
     def in_child():
@@ -66,37 +66,23 @@ def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_allowance(se
     run_in_fork(in_child)
 
 
-def test_what_happens_in_a_fresh_block_holds_after_it(world):
-    session = starting("shop-1")
-    world.sleep(60)
-    block = session.fresh_from_now()
-    assert (session.is_starting, block.is_starting) == (True, False)
-    block.note_checkpoint()
-    assert (session.unprotected, block.unprotected) == ("", "")
-    block.note_loss()
-    assert (session.unprotected, session.is_complete) == ("no_request", False)
+def test_a_fresh_block_of_a_script_needs_one_checkpoint_for_all_reads(server, world):
+    block = starting().fresh_from_now()
+    world.sleep(1)
+    assert ([server.read(block)[0] for _ in "12"], len(server.checkpoints)) == (["read"] * 2, 1)
 
 
-def test_the_oldest_marker_gives_way_and_leaves_a_doubt_for_a_while(world):
-    session = lasting(*(f"shop-{n}" for n in range(LOOK_MAX)))
-    assert session.is_complete
-    session.inherit({"shop-new": HERE})
+def test_the_oldest_marker_gives_way():
+    session = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1)))
     assert next(iter(session.markers)) == "shop-1"
-    for pause_s, is_complete in (599.5, False), (0.5, True):
-        world.sleep(pause_s)
-        assert session.is_complete == is_complete
 
 
 def test_it_learns_from_the_response_of_any_request(world):
     (session := lasting("shop-1")).learn(context("shop-2", replaced=("shop-1",), uncommitted=()))
-    assert (list(session.swept().markers), session.others_open, session.is_complete) == (
-        ["shop-2"],
-        True,
-        True,
-    )
+    assert (list(session.swept().markers), session.others_open) == (["shop-2"], True)
     world.sleep(600)
     session.learn(context(unnamed=("+",)))
-    assert (session.swept().others_open, session.is_complete) == (False, False)
+    assert (session.swept().others_open, session.unnamed) == (False, ())
 
 
 @pytest.mark.parametrize(
@@ -146,15 +132,6 @@ def test_a_block_tracks_only_its_own_service():
     assert not blocks.is_tracked("shop")
 
 
-def test_a_script_is_trusted_for_a_minute_after_its_first_write(world):
-    session = lasting()
-    assert session.unprotected == "no_request"
-    for pause_s, reason in (59.5, ""), (0.5, "no_request"):
-        session.inherit({"shop-1": HERE})
-        world.sleep(pause_s)
-        assert session.unprotected == reason
-
-
 @pytest.mark.parametrize("fresh", [False, True])
 def test_a_process_that_has_served_needs_only_its_own_markers(server, fresh):
     session = LastingSession(lambda: "r", {"shop-1": HERE}, lambda: True)
@@ -171,15 +148,15 @@ def starting(*markers, is_server=False):
     [
         (False, True, False, 1),
         (False, False, False, 0),
-        (True, True, False, 0),
+        (True, True, False, 1),
         (True, True, True, 1),
     ],
 )
-def test_a_command_takes_a_checkpoint_only_if_its_read_lacks_evidence(
+def test_a_command_takes_a_checkpoint_only_for_a_replica(
     server, has_written, is_replica, fresh, checkpoints
 ):
     session, rule = starting(*[server.write()] * has_written), replace(STRICT, fresh=fresh)
-    assert (server.reader.sufficient_markers(session, rule) is None) == (fresh or not has_written)
+    assert server.reader.sufficient_markers(session, rule) is None
     assert server.read(session, rule, is_replica=lambda: is_replica) == ("read", 0)
     assert len(server.checkpoints) == checkpoints
 

@@ -207,7 +207,7 @@ def starting_server(*markers):
 def test_a_starting_server_beyond_its_allowance_is_counted_once_for_a_read(
     server, monkeypatch, caplog
 ):
-    monkeypatch.setattr(starts, "READS_MAX", 0)
+    monkeypatch.setattr(starts, "SCRIPT_S", 0)
     session, rules = starting_server(), [STRICT, replace(STRICT, service="mail")]
     outcomes = [server.read(session, rules, decides=decides)[0] for decides in (False, True)]
     assert (outcomes, server.checkpoints) == (["read", "no_request"], [])
@@ -227,5 +227,5 @@ def test_a_starting_read_is_counted_by_the_evidence_that_the_application_has_ask
 
 
 def test_a_starting_read_that_moves_is_judged_on_the_primary(server, monkeypatch):
-    monkeypatch.setattr(starts, "READS_MAX", 0)
+    monkeypatch.setattr(starts, "SCRIPT_S", 0)
     assert server.read(starting_server(new_id()), MOVING, move=YES) == ("moved", 0)

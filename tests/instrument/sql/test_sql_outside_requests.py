@@ -187,15 +187,15 @@ def test_a_read_of_a_replica_within_the_own_transaction_is_counted(rig, costs):
 
 
 @using(["psycopg"])
-def test_a_poller_is_counted_although_it_keeps_writing(rig, script, monkeypatch):
+def test_a_poller_is_counted_although_it_has_just_written(rig, costs, script, monkeypatch):
+    monkeypatch.setattr(starts, "PATIENCE_S", 0.01)
     protect(rig, script)
     (primary := rig.connect()).execute(INSERT)
-    assert not current_session().unprotected
-    monkeypatch.setattr(clock, "monotonic", lambda now=clock.monotonic: now() + lasting.SCRIPT_S)
-    primary.execute(BUMP)
-    assert current_session().unprotected
     checkpoint(primary.raw)
-    assert not current_session().unprotected
+    with suppress():
+        rig.servers.replicate()
+    rig.servers.unseen(BUMP)
+    assert (rig.connect("us").execute(READ), costs.counted) == (ROWS, {"no_request": 1})
 
 
 @pytest.mark.parametrize("block", [serving, use_session])
@@ -226,9 +226,9 @@ def test_a_thread_keeps_the_writes_of_its_request_but_not_the_request(rig, scrip
 def test_a_server_of_any_framework_is_counted_despite_its_own_writes(script):
     script()
     current_session().inherit({"shop-1": "here"})
-    assert not current_session().unprotected
+    assert current_session().is_starting
     with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler):
-        assert current_session().unprotected == "no_request"
+        assert not current_session().is_starting
 
 
 def test_a_task_that_a_worker_queues_again_keeps_its_context(script):
@@ -258,7 +258,6 @@ def test_a_migration_may_remove_the_table_of_markers(rig, costs, script, autocom
         migration.end("commit")
     assert migration.execute(READ) == [(1, 1)]
     assert (costs.pauses, costs.counted, costs.warnings) == (0, {}, [])
-    assert current_session().unprotected, "a replica may lack the last write"
 
 
 def test_a_process_that_lives_for_weeks_keeps_little(script, monkeypatch):
