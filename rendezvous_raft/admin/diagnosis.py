@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from rendezvous_raft import AsyncClient, BranchNotFound, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rehearsal.report import UNTRIED, rehearse
-from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command, splits_reads
+from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
@@ -144,7 +144,7 @@ class Diagnosis:
         readers = [one for one in route.readers or watched if rule.serves(one.name)]
         if not rule.trust_connection:  # Its reads rely on the monitors alone.
             rule, readers = replace(rule, trust_connection=True), []
-        elif splits_reads(primary):
+        elif Trial(route.service, primary).splits_reads():
             readers.append(primary)
         findings = rehearse(route.table, rule, [primary, *readers], self._timeout_s)
         # The user of a monitor may have fewer rights than that of the application.

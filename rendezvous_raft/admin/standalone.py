@@ -18,7 +18,7 @@ from rendezvous_raft.admin.libraries import alembic_notes, check_adapters, check
 from rendezvous_raft.admin.rehearsal.report import rehearse
 from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import Server, parse_servers
-from rendezvous_raft.admin.trial import Trial, behind_alias, covers, splits_reads
+from rendezvous_raft.admin.trial import Trial, behind_alias, covers
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.automatic import RULES_FILE, load_rules
 from rendezvous_raft.instrument.instrumentor import Rule
@@ -162,20 +162,25 @@ def _try_rule(
     table: str, rule: Rule, servers: Sequence[Server], timeout_s: float
 ) -> Iterator[Finding]:
     service, (primary, *replicas) = rule.service, servers
-    trial = Trial(service, primary, replicas, rule, timeout_s=timeout_s)
-    yield from (checked := trial.check_primary())
-    if any(one.result == "failed" for one in checked):
-        return
-    readable = [primary] if splits_reads(primary) else []
+    # The block ends before the rehearsal, which may need the last connection of a pooler.
+    with Trial(
+        service, primary, replicas, rule, timeout_s=timeout_s
+    ).reusing_connections() as trial:
+        yield from (checked := trial.check_primary())
+        if any(one.result == "failed" for one in checked):
+            return
+        readable = [primary] if trial.splits_reads() else []
+        of_deletion = trial.delete(DOCTOR_PREFIX + uuid4().hex)  # which only tries the rights
+        of_replicas = [trial.check_replica(one) for one in replicas]
     if not (replicas or readable):
         detail = "no replica was checked"
         yield Finding("warning", service, detail, "add the URL of each replica to the command")
-    for replica in replicas:
-        yield from (checked := trial.check_replica(replica))
+    for replica, checked in zip(replicas, of_replicas, strict=True):
+        yield from checked
         if not covers(rule, replica):
             detail = f"its rule does not cover {replica.name}, so reads there are not protected"
             yield Finding("failed", service, detail, "add it to `servers` in the rule")
         elif all(one.result != "failed" for one in checked):
             readable.append(replica)
     yield from rehearse(table, rule, [primary, *readable], timeout_s)
-    yield from trial.delete(DOCTOR_PREFIX + uuid4().hex)  # which only tries the rights
+    yield from of_deletion

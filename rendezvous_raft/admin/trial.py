@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from urllib.parse import quote, urlsplit
 
 from rendezvous_raft.admin.failures import AGAIN, OperationFailed
@@ -41,13 +41,6 @@ def behind_alias(server: Server) -> Server | None:
     return None
 
 
-def splits_reads(server: Server) -> bool:
-    """See `Database.splits_reads`. A `Trial` explains a failure."""
-    with suppress(ProbeError), connected(server) as database:
-        return database.splits_reads()
-    return False
-
-
 def covers(rule: Rule, server: Server) -> bool:
     """Returns whether an application applies a rule to a server, by its alias or its real name."""
     return rule.serves(server.name) or rule.serves((behind_alias(server) or server).name)
@@ -64,6 +57,25 @@ class Trial:
     for_cluster: bool = False
     timeout_s: float = 0.0
     """Time for a table or a marker to reach each replica."""
+    _idle: dict[str, tuple[ExitStack, Database]] | None = field(default=None, repr=False)
+    """The connections that `reusing_connections` keeps, by URL."""
+
+    @contextmanager
+    def reusing_connections(self) -> Generator[Trial]:
+        """Yields a trial that logs in to each server once, and again only after an error."""
+        idle: dict[str, tuple[ExitStack, Database]] = {}
+        try:
+            yield replace(self, _idle=idle)
+        finally:
+            for stack, _ in idle.values():
+                with suppress(ProbeError):  # The server has already closed the connection.
+                    stack.close()
+
+    def splits_reads(self) -> bool:
+        """See `Database.splits_reads`. `check_primary` explains a failure."""
+        with suppress(ProbeError), self._connected(self.primary) as database:
+            return database.splits_reads()
+        return False
 
     def prepare(self) -> list[str]:
         """Creates what the markers need, and returns warnings. Raises `OperationFailed`."""
@@ -103,14 +115,15 @@ class Trial:
 
     def write(self, branch_id: str) -> list[Finding]:
         """Writes a marker, unless that could stop a replica. Only a success begins with `ok`."""
-        findings = self.check_primary()
-        if any(one.result == "failed" for one in findings):
-            return findings
-        try:
-            with self._connected(self.primary) as database:
-                database.try_writing(self.subject, branch_id)
-        except ProbeError as error:
-            return [self._explain(error, DATABASES[self.primary.kind].writer_rights)]
+        with self.reusing_connections() as trial:
+            findings = trial.check_primary()
+            if any(one.result == "failed" for one in findings):
+                return findings
+            try:
+                with trial._connected(self.primary) as database:  # noqa: SLF001 - our own copy
+                    database.try_writing(self.subject, branch_id)
+            except ProbeError as error:
+                return [self._explain(error, DATABASES[self.primary.kind].writer_rights)]
         return [Finding("ok", self.subject, f"wrote a marker on {self.primary.name}"), *findings]
 
     def check_primary(self) -> list[Finding]:
@@ -151,8 +164,16 @@ class Trial:
             return [Finding("warning", self.subject, detail, why.next)]
         return []
 
-    def _connected(self, server: Server) -> AbstractContextManager[Database]:
-        return connected(server, self.rule, for_cluster=self.for_cluster)
+    @contextmanager
+    def _connected(self, server: Server) -> Generator[Database]:
+        stack, database = (self._idle or {}).pop(server.url, None) or (ExitStack(), None)
+        with stack:
+            database = database or stack.enter_context(
+                connected(server, self.rule, for_cluster=self.for_cluster)
+            )
+            yield database
+            if self._idle is not None and server.url not in self._idle:
+                self._idle[server.url] = stack.pop_all(), database
 
     def _doubt(self, replica: Server, branch_id: str) -> str:
         """Waits for a marker. Returns why the server may be no replica, or else nothing."""

@@ -19,6 +19,7 @@ from support.waiting import until
 
 from rendezvous_raft.admin.rehearsal import report
 from rendezvous_raft.cli.app import app
+from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.errors import Unavailable
 from rendezvous_raft.instrument import versions
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -532,3 +533,15 @@ async def test_doctor_moves_a_read_within_a_replica_set(store):
     url = primary.replace("//", f"//{replica.split('/')[2]},")
     await command(*STANDALONE, url)
     assert "moves to the primary" in await command("doctor", "--timeout", "60", url)
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_doctor_logs_in_to_the_primary_once_and_three_times_for_a_library(store, monkeypatch):
+    monkeypatch.setattr(report, "MAPPERS", ("django",))
+    primary, replica = urls_of(store)
+    host, _, port = (address := re.search(r"@([^/]+)", primary)[1]).partition(":")
+    async with DelayLink(target_host=host, target_port=int(port), one_way_s=0) as link:
+        await command(*STANDALONE, primary := primary.replace(address, link.address))
+        before = link.statistics().connections_total
+        assert "warning" not in await command("doctor", primary, replica)
+        assert 0 < link.statistics().connections_total - before <= 4

@@ -5,9 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from contextvars import copy_context
+from functools import cache, partial
 from importlib import import_module
 from typing import Any, Protocol
 from uuid import uuid4
@@ -43,9 +44,18 @@ class Client(Protocol):
 
 
 def connect(
-    servers: Sequence[Server], rule: Rule, stack: ExitStack, *, driver: str, mapper: str
+    servers: Sequence[Server],
+    rule: Rule,
+    stack: ExitStack,
+    *,
+    driver: str,
+    mapper: str,
+    needed: Iterable[int],
 ) -> Sequence[Client]:
-    """Returns a client for the primary, and one for each replica. The stack closes them."""
+    """Returns a client for the primary, and one for each replica. The stack closes them.
+
+    The SQL clients with the `needed` numbers log in at once, and all others on first use.
+    """
     module = import_module(driver)
     if driver == "redis":
         return [_Redis(module, one, rule, stack) for one in servers]
@@ -63,7 +73,9 @@ def connect(
     elif mapper:
         runs = [_with_sqlalchemy(driver, dialect, one, stack, finish) for one in options]
     else:
-        runs = [_with_driver(module, one, stack, finish) for one in options]
+        runs = [_on_first_use(partial(_with_driver, module, one, stack, finish)) for one in options]
+    for number in needed:
+        runs[number]("SELECT 1")
     return [SqlClient(run, servers[0].kind, rule) for run in runs]
 
 
@@ -72,7 +84,6 @@ class SqlClient:
 
     def __init__(self, run: _Run, kind: str, rule: Rule) -> None:
         self._run, self._is_mysql, self._table = run, kind == "mysql", marker_table(kind, rule)
-        run("SELECT 1")  # mappers connect on first use
 
     def write(self) -> None:
         """See `Client.write`."""
@@ -203,6 +214,11 @@ def _with_sqlalchemy(
 
     stack.callback(call, engine.dispose)
     return lambda statement: call(lambda: run(statement))
+
+
+def _on_first_use(log_in: Callable[[], _Run]) -> _Run:
+    once = cache(log_in)
+    return lambda statement: once()(statement)
 
 
 def _with_driver(

@@ -2,6 +2,7 @@
 
 It reads a `Script` from its input, and prints each `Outcome` as a line of JSON. Each step has new
 connections and a new instrumentor, as a worker that has received only the context of the write.
+A step logs in only to the servers that it needs, because a distant login takes seconds.
 """
 
 from __future__ import annotations
@@ -124,17 +125,20 @@ class Rehearsal:
         return Outcome(step, number, Verdict.WORKS)
 
     def _write(self, number: int) -> None:
-        with self._application() as clients, self._uncounted():
+        with self._application(*range(len(self._servers))) as clients, self._uncounted():
             self._branch_id, self._origin = self._marker_of_write(clients[number])
 
     def _look(self, number: int) -> None:
-        with self._application() as clients, self._uncounted():
+        with self._application(number) as clients, self._uncounted():
             with use_session(self._request_after(self._branch_id)):
                 is_found = clients[number].shows(self._branch_id)
             if not is_found:
                 raise self._fault("the read has missed the write, so the server has other data")
         # A quick replica shows the write also to a read that has not looked.
-        with self._application(timeout=HELD_S) as clients, use_session(self._late_request(0.0)):
+        with (
+            self._application(number, timeout=HELD_S) as clients,
+            use_session(self._late_request(0.0)),
+        ):
             try:
                 clients[number].answerer()
             except RendezvousError as error:
@@ -144,7 +148,9 @@ class Rehearsal:
             raise self._fault("a read has not waited for a missing write")
 
     def _read_fresh(self, number: int) -> None:
-        with self._application(fresh=True) as clients, self._uncounted(), fresh():
+        # A mapper has the primary in its settings. A bare driver reveals it only by a login.
+        needed = (number,) if self._script.mapper else (0, number)
+        with self._application(*needed, fresh=True) as clients, self._uncounted(), fresh():
             clients[number].answerer()
 
     def _try_moves(self, number: int, *, is_late: bool) -> Outcome:
@@ -163,7 +169,7 @@ class Rehearsal:
 
     def _check_isolation(self, number: int) -> None:
         """Asks for the default level. Unlike Django, SQLAlchemy reads in transactions at it."""
-        with self._application() as clients, suppress():
+        with self._application(number) as clients, suppress():
             level = cast("SqlClient", clients[number]).isolation()
         if "COMMITTED" not in level:
             raise _Fault(level, Verdict.ONLY_READ_COMMITTED)
@@ -175,23 +181,25 @@ class Rehearsal:
         """
         limit_s = min(self._script.rule["timeout"], self._script.timeout_s, MOVE_S_MAX)
         policy = {"when_late": "primary", "on_timeout": "proceed", "timeout": limit_s}
-        with self._application(**policy) as clients:
+        with self._application(number, **policy) as clients:
             if as_writer:
                 self._await_arrival(clients[number], self._marker_of_write(clients[0])[0])
             with suppress():
-                primary, replica = clients[0].answerer(), clients[number].answerer()
+                replica = clients[number].answerer()
             moves = moved_reads()
             with use_session(self._late_request(limit_s + 1)):
                 answerer = clients[number].answerer()
             # A read that fails on the primary counts as moved, and returns to its replica.
             if moved_reads() == moves or (answerer and answerer == replica):
                 cause = "it has stayed on the replica"
+                with suppress():
+                    primary = clients[0].answerer()
                 if primary == replica:
                     cause = "the same server answers reads at the primary's URL"
                 raise self._fault(cause, "rendezvous_raft.instrument")
 
     @contextmanager
-    def _application(self, **changes: object) -> Generator[Sequence[Client]]:
+    def _application(self, *needed: int, **changes: object) -> Generator[Sequence[Client]]:
         """Yields instrumented clients. Unless the changes say so, no policy hides a failure."""
         script, kind = self._script, resolve_name(self._script.instrumentor)
         strict = {
@@ -210,7 +218,7 @@ class Rehearsal:
             stack.callback(instrumentor.uninstrument)
             with use_session(new_request()):
                 libraries = {"driver": script.driver, "mapper": script.mapper}
-                clients = connect(self._servers, rule, stack, **libraries)
+                clients = connect(self._servers, rule, stack, needed=needed, **libraries)
             stack.callback(instrumentor.uninstrument)  # while its connections have their loop
             self._has_connected = True
             self._warnings.flush()
