@@ -60,7 +60,6 @@ from rendezvous_raft.client._pipeline import (
     timer,
 )
 from rendezvous_raft.client._policy import MAP_KEY, Attempt, CallKind
-from rendezvous_raft.client._standby import Standby
 from rendezvous_raft.client.checks import check_text
 from rendezvous_raft.errors import (
     DeadlineExceeded,
@@ -74,6 +73,7 @@ from rendezvous_raft.system import clock
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
+    from rendezvous_raft.client._standby import Standby
     from rendezvous_raft.tls.client_files import ClientTlsFiles, WatchedFiles
 
 __all__ = [
@@ -316,6 +316,10 @@ class Transport:
             return None
         connections = self._here()
         if (standby := connections.standby) is None:
+            try:
+                from rendezvous_raft.client._standby import Standby  # noqa: PLC0415 - cold starts
+            except OSError:  # no descriptor is free, so no other connection could open either
+                return None
             standby = connections.standby = Standby(self._send_scout)
         standby.watch(call, sent if isinstance(sent, Item) else None)
         return standby
