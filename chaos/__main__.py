@@ -29,7 +29,7 @@ from chaos.attacks import ATTACKS
 from chaos.check import EXIT_CODES
 from chaos.faults import CLUSTER_FAULTS
 from rendezvous_raft.devcluster.topology import RegionLatencies
-from rendezvous_raft.settings.inputs import parse_duration
+from rendezvous_raft.settings.inputs import parse_duration, parse_list
 
 LINE_EVERY = 20
 """Number of kills between two progress lines when stderr is not a terminal."""
@@ -46,7 +46,8 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m chaos", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     text = "cause faults under load, judge the answers and write a report"
-    _add_run_arguments(commands.add_parser("run", help=text, description=text, epilog=VERDICTS))
+    run = commands.add_parser("run", help=text, description=text, epilog=VERDICTS)
+    _add_run_arguments(run)
     text = "show the scenarios and the faults"
     commands.add_parser("list", help=text, description=text)
     text = "judge the history of a run again, and write its report"
@@ -95,7 +96,20 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     )
     _add_common_arguments(command, "order of the attacks")
     _add_replicate_commands(commands.add_parser)
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.command == "run":
+        _choose_incidents(run, options)
+    return options
+
+
+def _choose_incidents(run: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    try:
+        options.incidents = options.scenario[1].incident_names(options.only)
+    except ValueError as error:
+        run.error(str(error))
+    for name, default in vars(run.parse_args([])).items() if options.incidents else ():
+        if name not in {"scenario", "only", "data_dir"} and getattr(options, name) != default:
+            run.error(f"--{name.replace('_', '-')} does not apply to a drill")
 
 
 def _add_replicate_commands(add_parser: Callable[..., argparse.ArgumentParser]) -> None:
@@ -121,6 +135,13 @@ def _add_run_arguments(command: argparse.ArgumentParser) -> None:
         default="standard",
         metavar="NAME|FILE",
         help="a name that `list` shows, or a TOML file [standard]",
+    )
+    command.add_argument(
+        "--only",
+        type=parse_list,
+        default=(),
+        metavar="NAME,...",
+        help="with --scenario drill: the incidents to run [all]",
     )
     command.add_argument("--nodes", type=int, choices=(3, 5), default=3, help="cluster size [3]")
     command.add_argument(
@@ -232,6 +253,10 @@ def _listing() -> Iterator[str]:
         if faults:
             yield f"\nFaults of {title}:"
             yield from (f"  {fault.name:20}{fault.summary}" for fault in faults)
+    from chaos.drill.incidents import INCIDENTS  # noqa: PLC0415 (needs PyYAML and redis)
+
+    yield "\nIncidents of the drill:"
+    yield from (f"  {one.name:20}{one.summary}" for one in INCIDENTS.values())
 
 
 def _run(options: argparse.Namespace, seed: int) -> int:
@@ -256,6 +281,8 @@ def _run(options: argparse.Namespace, seed: int) -> int:
         with suppress(OSError):  # the terminal is gone, and SIGHUP ends the run
             print(f"{time.monotonic() - started_s:6.1f} s  {text}", file=sys.stderr, flush=True)
 
+    if options.incidents:
+        return _drill(options.incidents, directory, progress)
     progress(f"starting {plan.nodes} nodes in {directory}, seed {seed}")
     run, signal_status = harness.Run(plan, chosen.new_workloads(), progress), 0
     try:
@@ -273,6 +300,22 @@ def _run(options: argparse.Namespace, seed: int) -> int:
             for state in directory.glob("n*/state*"):
                 shutil.rmtree(state)
     return signal_status or status
+
+
+def _drill(names: list[str], directory: Path, progress: Callable[[str], None]) -> int:
+    from chaos.drill.run import Drill  # noqa: PLC0415 (needs PyYAML and redis)
+
+    drill, signal_status = Drill(names, directory, progress), 0
+    logging.getLogger("rendezvous_raft").setLevel(logging.ERROR)  # the report has the failed calls
+    progress(f"starting a cluster for each incident in {directory}; each runs for two minutes")
+    try:
+        _until_signalled(drill.run())
+    except Signalled as signalled:
+        signal_status = signalled.status
+    verdict, summary = drill.report()
+    with suppress(OSError):  # the terminal or the pipe is gone
+        print(summary, flush=True)
+    return signal_status or EXIT_CODES[verdict]
 
 
 class Signalled(Exception):

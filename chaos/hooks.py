@@ -6,6 +6,7 @@ Both processes map it into memory, so a switch acts at once, and stays set acros
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import errno
 import mmap
@@ -18,11 +19,15 @@ from pathlib import Path
 from typing import Any
 
 from rendezvous_raft.__main__ import main
+from rendezvous_raft.core.commands import Command
+from rendezvous_raft.core.machine import StateMachine
+from rendezvous_raft.core.results import Applied
 from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.connections import Outbound
 from rendezvous_raft.replication.raft.links.messages import Frame, split_address
 from rendezvous_raft.replication.raft.log.files import RealFile
 from rendezvous_raft.system import syncing
+from rendezvous_raft.types import Service
 
 POLL_S = 0.02
 SLOW_SYNC_S = 0.05
@@ -43,6 +48,8 @@ class Hooks(ctypes.Structure):
     """Number of calls that a switch of the disk has delayed or failed. The node counts them."""
     disk_wait_s: float
     """Total time of the real syncs that were slow without any switch. The node adds it up."""
+    corrupts: bool
+    """The next command also changes the state in a way that the log does not contain."""
 
     _fields_ = (
         ("full", ctypes.c_bool),
@@ -51,6 +58,7 @@ class Hooks(ctypes.Structure):
         ("clock_offset_s", ctypes.c_double),
         ("hits", ctypes.c_uint64),
         ("disk_wait_s", ctypes.c_double),
+        ("corrupts", ctypes.c_bool),
     )
 
 
@@ -112,6 +120,18 @@ def _hook_clock(hooks: Hooks) -> None:
     time.time_ns = lambda: time_ns() + int(hooks.clock_offset_s * 1e9)
 
 
+def _hook_memory(hooks: Hooks) -> None:
+    apply = StateMachine.apply
+
+    def corrupting(self: StateMachine, command: Command) -> Applied:
+        if hooks.corrupts and (names := self.state.announced):
+            hooks.corrupts = False
+            names[Service("corrupt")] = copy.copy(next(iter(names.values())))
+        return apply(self, command)
+
+    setattr(StateMachine, "apply", corrupting)  # noqa: B010 (type checkers refuse an assignment)
+
+
 def _hook_dialling(config_path: Path) -> None:
     # A node tries every address that it knows of a peer, and so would get around a broken proxy.
     members = tomllib.loads(config_path.read_text(encoding="utf-8"))["members"]
@@ -137,6 +157,7 @@ def _run_node() -> None:
     hooks = hooks_of(config_path)
     _hook_disk(hooks)
     _hook_clock(hooks)
+    _hook_memory(hooks)
     _hook_dialling(config_path)
     main()
 

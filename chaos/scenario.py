@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -56,6 +57,25 @@ class Scenario(BaseModel):
     long_faults: int = Field(default=1, ge=1)
     idle_s: Seconds = 12.0
     rate: float = Field(default=60.0, ge=0, allow_inf_nan=False)
+    incidents: Literal["all"] | tuple[str, ...] = ()
+    """With incidents, the scenario is a drill, which has no other settings."""
+
+    def incident_names(self, only: Sequence[str] = ()) -> list[str]:
+        """Returns the incidents of a drill, or `only` instead. Raises `ValueError` if invalid."""
+        if not self.incidents:
+            if only:
+                raise ValueError("--only selects incidents; use it with --scenario drill")
+            return []
+        from chaos.drill.incidents import INCIDENTS  # noqa: PLC0415 (needs PyYAML and redis)
+
+        if others := self.model_fields_set - {"summary", "incidents"}:
+            raise ValueError(f"incidents cannot be combined with {', '.join(sorted(others))}")
+        names = list(only or (INCIDENTS if self.incidents == "all" else self.incidents))
+        if unknown := [repr(name) for name in names if name not in INCIDENTS]:
+            raise ValueError(
+                f"no such incident: {', '.join(unknown)}; the names are {', '.join(INCIDENTS)}"
+            )
+        return names
 
     def new_workloads(self) -> list[Workload]:
         """Returns the workloads, not started yet."""
@@ -117,6 +137,7 @@ def load(name: str) -> Scenario:
     try:
         scenario = Scenario.model_validate(tomllib.loads(path.read_text(encoding="utf-8-sig")))
         scenario.faults_of(scenario.new_workloads())
+        scenario.incident_names()
     except OSError as error:
         known = ", ".join(names())
         raise ValueError(f"cannot read {name}: {error.strerror}; the names are {known}") from None

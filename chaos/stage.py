@@ -129,15 +129,18 @@ class Workload(Protocol):
         ...
 
 
-async def evidence(look: Callable[[], Awaitable[EvidenceT | None]], missing: str) -> EvidenceT:
+async def evidence(
+    look: Callable[[], Awaitable[EvidenceT | None]], missing: str, *, timeout_s: float | None = None
+) -> EvidenceT:
     """Returns the first true value that `look` returns.
 
     Raises:
-        Void: there was none within 30 s. `missing` is the message.
+        Void: there was none in time, by default 30 s. `missing` is the message.
     """
-    deadline_s = time.monotonic() + PROOF_TIMEOUT_S
+    timeout_s = timeout_s or PROOF_TIMEOUT_S
+    deadline_s = time.monotonic() + timeout_s
     while not (found := await look()):
         if time.monotonic() > deadline_s:
-            raise Void(f"{missing} within {PROOF_TIMEOUT_S:g} s")
+            raise Void(f"{missing} within {timeout_s:g} s")
         await asyncio.sleep(POLL_S)
     return found

@@ -1,0 +1,1 @@
+"""The drill: causes incidents, and compares alerts and dashboards with what callers experience."""

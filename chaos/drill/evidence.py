@@ -1,0 +1,191 @@
+"""Defines what the drill records about an incident, and judges the record. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+NOTICED = "When callers keep failing, a critical alert fires and a tile turns red"
+ACCURATE = "Each critical alert names a part that is at fault"
+QUIET = "A healthy cluster raises nothing"
+AGREED = "The console, check health and the overview agree"
+EXPLAINED = "The alerts that name the cause fire"
+PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED)
+SLICE_S, SLICES = 10, 3
+"""Callers keep failing if a call has failed in each of the last slices of time."""
+TILE_BY_CALL = {"register": "Failed writes", "wait": "Waits that time out"}
+TIMED_OUT = "timed_out"
+_BLAMED = {
+    "NoNodeAnswers": ("all nodes",),
+    "NoLeader": ("quorum",),
+    "InsufficientMembers": ("quorum",),
+    "DigestMismatch": ("replicated state",),
+    "StateFull": ("{limit}",),
+    "HistoryNearLimit": ("history_full",),
+    "ProposalsFailing": ("{node}", "{outcome}"),
+    "CallsFailing": ("{node}", "{outcome}"),
+    "MonitorMissing": ("monitors of {service} in {region}",),
+    "MonitorEndpointDown": ("{endpoint}",),
+    "OldestPendingHigh": ("writes of {service} to {region}",),
+    "WaitTimeoutsHigh": ("waits in {region}",),
+}
+"""The parts to which an alert sends the operator. Any other alert blames its node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Alert:
+    """A firing alert, as Alertmanager would receive it."""
+
+    labels: Mapping[str, str]
+    annotations: Mapping[str, str]
+
+    @property
+    def name(self) -> str:
+        """The name without the common prefix."""
+        return self.labels["alertname"].removeprefix("Rendezvous")
+
+    @property
+    def is_critical(self) -> bool:
+        """Whether the alert pages an operator."""
+        return self.labels["severity"] == "critical"
+
+    @property
+    def summary(self) -> str:
+        """The summary on one line."""
+        return " ".join(self.annotations["summary"].split())
+
+    def blamed(self) -> set[str]:
+        """Returns the parts that the alert names. One of them must be at fault."""
+        absent = dict.fromkeys(("node", "outcome", "service", "region", "limit", "endpoint"), "")
+        parts = _BLAMED.get(self.name, ("{node}",))
+        return {part.format_map({**absent, **self.labels}) for part in parts}
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """One series of a panel, at equal steps up to the end of the incident. None means no data."""
+
+    legend: str
+    values: Sequence[float | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Panel:
+    """A panel of the overview dashboard, with its data."""
+
+    title: str
+    description: str
+    kind: str
+    unit: str
+    red_from: float | None
+    curves: Sequence[Curve]
+
+    @property
+    def value(self) -> float | None:
+        """What a tile shows at the end of the incident."""
+        return self.curves[0].values[-1] if self.curves else None
+
+    @property
+    def is_red(self) -> bool:
+        """Whether this is a tile that is red at the end of the incident."""
+        return self.red_from is not None and self.value is not None and self.value >= self.red_from
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """The outcome of a call after all its retries."""
+
+    ended_s: float
+    kind: str
+    region: str
+    error: str
+    """Empty if the call succeeded."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Record:
+    """What callers and operators saw in one incident. Times count from the start of the load."""
+
+    name: str
+    summary: str
+    expected: Sequence[str] = ()
+    """The alerts that must fire."""
+    hurts: bool = False
+    """Whether the fault must make callers fail."""
+    faulty: Sequence[str] = ()
+    """The parts that the drill has broken. Empty for a healthy cluster."""
+    began_s: float = 0.0
+    ended_s: float = 0.0
+    calls: list[Call] = field(default_factory=list)
+    fired: list[Alert] = field(default_factory=list)
+    """The alerts that fired at any time."""
+    firing: list[Alert] = field(default_factory=list)
+    """The alerts that fired at the end."""
+    panels: Sequence[Panel] = ()
+    console: Sequence[str] | None = None
+    """The problems in the console's red banner. None if the cluster has no console."""
+    health: Sequence[str] = ()
+    """The problems and warnings of `rendezvous check health`."""
+    aborted: str = ""
+
+    def last_calls(self) -> list[Call]:
+        """Returns the calls that ended in the last slices of time."""
+        return [one for one in self.calls if 0 <= self.ended_s - one.ended_s < SLICES * SLICE_S]
+
+    @property
+    def keeps_failing(self) -> bool:
+        """Whether callers were still failing at the end."""
+        ages_s = (self.ended_s - one.ended_s for one in self.last_calls() if one.error)
+        return len({age_s // SLICE_S for age_s in ages_s}) == SLICES
+
+    @property
+    def void(self) -> str:
+        """Why the record proves nothing. Empty if it can be judged."""
+        if self.aborted:
+            return self.aborted
+        if self.hurts and not self.keeps_failing:
+            return "the fault did not make callers fail"
+        if self.keeps_failing and not self.faulty:
+            return "callers failed without a fault; the machine may be overloaded"
+        return ""
+
+    @property
+    def verdict(self) -> str:
+        """`pass`, `fail` or `invalid`."""
+        return "invalid" if self.void else "fail" if any(self.violations()) else "pass"
+
+    def violations(self) -> Iterator[tuple[str, str]]:
+        """Yields each broken promise with a description."""
+        if self.void:
+            return
+        red = [panel.title for panel in self.panels if panel.is_red]
+        if self.keeps_failing:
+            yield from ((NOTICED, text) for text in self._unnoticed(red))
+        timeouts = {f"waits in {one.region}" for one in self.calls if one.error == TIMED_OUT}
+        for alert in self.fired:
+            if not self.faulty:
+                yield QUIET, f"{alert.name} fired: {alert.summary}"
+            elif alert.is_critical and not alert.blamed() & {*self.faulty, *timeouts}:
+                yield ACCURATE, f"{alert.name} blames a working part: {alert.summary}"
+        if red and not self.faulty:
+            yield QUIET, f"red tiles: {', '.join(red)}"
+        views = {"the overview": red, "the console": self.console, "check health": self.health}
+        silent = [name for name, found in views.items() if found is not None and not found]
+        if silent and (said := [f"{name}: {found[0]}" for name, found in views.items() if found]):
+            yield AGREED, f"no problem in {' and '.join(silent)}, but in {'; '.join(said)}"
+        for name in sorted(set(self.expected) - {alert.name for alert in self.firing}):
+            yield EXPLAINED, f"{name} does not fire"
+
+    def _unnoticed(self, red: Sequence[str]) -> Iterator[str]:
+        if not any(alert.is_critical for alert in self.firing):
+            yield "no critical alert fires"
+        if not red:
+            yield "no tile is red"
+        tiles = {panel.title: panel.value for panel in self.panels}
+        for kind, title in TILE_BY_CALL.items():
+            errors = [one.error for one in self.last_calls() if one.kind == kind]
+            failed = errors.count(TIMED_OUT) if kind == "wait" else sum(map(bool, errors))
+            share, shown = failed / max(1, len(errors)), tiles.get(title)
+            # A tile covers a slightly different time, so only a large difference counts.
+            if shown is not None and share >= 0.2 and shown < share / 2:
+                yield f'{share:.0%} of the {kind} calls fail, but "{title}" shows {shown:.0%}'

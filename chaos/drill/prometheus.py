@@ -1,0 +1,142 @@
+"""Runs Prometheus with the supplied scrape job and rules, and evaluates the overview dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+import shutil
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import yaml
+
+from chaos.drill.evidence import Alert, Curve, Panel
+from chaos.stage import evidence
+from rendezvous_raft.devcluster.child_process import ChildProcess
+from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+CLUSTER = "shop"
+SCRAPE_S = 5
+FOR_S = 20
+"""Replaces the `for` duration of a rule."""
+NOT_INSTALLED = (
+    "the drill needs the program `prometheus` on the PATH. Install it with `apt install"
+    " prometheus` or `conda install -c conda-forge prometheus`, or unpack it from"
+    " https://prometheus.io/download/"
+)
+
+
+def rule_groups() -> list[dict[str, Any]]:
+    """Returns the supplied rules with shorter `for` durations. No expression changes.
+
+    If a rule's `for` outlasts a range in its expression, it still does. Otherwise one failover
+    would fire an alert that stays silent in production.
+    """
+    text = (DEPLOY / "prometheus/rules/rendezvous.yml").read_text("utf-8")
+    groups: list[dict[str, Any]] = yaml.safe_load(text)["groups"]
+    for rule in (rule for group in groups for rule in group["rules"] if "for" in rule):
+        for_s = _seconds(rule["for"])
+        ranges_s = map(_seconds, re.findall(r"\[(\d+[smhd])\]", rule["expr"]))
+        range_s = min((one for one in ranges_s if one <= for_s), default=0)
+        rule["for"] = f"{min(for_s, range_s + FOR_S)}s"
+    return groups
+
+
+def critical_alerts() -> list[str]:
+    """Returns the names of the supplied alerts that page an operator."""
+    rules = (rule for group in rule_groups() for rule in group["rules"])
+    return [rule["alert"] for rule in rules if rule["labels"]["severity"] == "critical"]
+
+
+class Prometheus:
+    """A Prometheus server for one cluster. `targets` has the labels of each HTTP address."""
+
+    def __init__(
+        self, targets: Mapping[str, Mapping[str, str]], session: aiohttp.ClientSession
+    ) -> None:
+        self._targets = targets
+        self._session = session
+        self._address = f"{LOOPBACK}:{free_ports(1)[0]}"
+
+    @asynccontextmanager
+    async def running(self, directory: Path) -> AsyncIterator[None]:
+        """Runs the server. The block begins when it has scraped every target."""
+        settings = yaml.safe_load((DEPLOY / "prometheus/prometheus.static.yml").read_text("utf-8"))
+        settings["global"] = dict.fromkeys(settings["global"], f"{SCRAPE_S}s")
+        settings["rule_files"] = ["rules.yml"]
+        (job,) = settings["scrape_configs"]
+        job["relabel_configs"][0]["replacement"] = CLUSTER
+        job["static_configs"] = [{"targets": [k], "labels": v} for k, v in self._targets.items()]
+        (directory / "prometheus.yml").write_text(json.dumps(settings), "utf-8")
+        (directory / "rules.yml").write_text(json.dumps({"groups": rule_groups()}), "utf-8")
+        guard = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
+        flags = ("--config.file=prometheus.yml", "--storage.tsdb.path=series")
+        process = ChildProcess(
+            name="prometheus",
+            command=(*guard, "prometheus", *flags, f"--web.listen-address={self._address}"),
+            log_path=directory / "prometheus.log",
+            directory=directory,
+        )
+        try:
+            await process.start()
+            await evidence(self._reaches_all, "Prometheus did not reach all targets", timeout_s=120)
+            yield
+        finally:
+            await process.stop(grace_s=0)
+
+    async def firing(self) -> list[Alert]:
+        """Returns the alerts that fire at this moment."""
+        found = (await self._get("alerts"))["alerts"]
+        return [Alert(a["labels"], a["annotations"]) for a in found if a["state"] == "firing"]
+
+    async def overview(self, start_s: float, end_s: float) -> list[Panel]:
+        """Evaluates every query in the overview's JSON between two Unix times."""
+        text = (DEPLOY / "grafana/dashboards/overview.json").read_text("utf-8")
+        text = text.replace("$cluster", CLUSTER).replace("$__rate_interval", f"{4 * SCRAPE_S}s")
+        panels = []
+        for panel in json.loads(text)["panels"]:
+            defaults, curves = panel["fieldConfig"]["defaults"], []
+            for target in panel["targets"]:
+                curves += await self._curves(target, start_s, end_s)
+            steps = defaults.get("thresholds", {}).get("steps", ())
+            red_from = next((step["value"] for step in steps if step["color"] == "red"), None)
+            title, description, kind = panel["title"], panel["description"], panel["type"]
+            panels.append(Panel(title, description, kind, defaults["unit"], red_from, curves))
+        return panels
+
+    async def _curves(self, target: Mapping[str, str], start_s: float, end_s: float) -> list[Curve]:
+        count = int((end_s - start_s) // SCRAPE_S)
+        first_s = int(end_s) - (count - 1) * SCRAPE_S
+        span = {"start": first_s, "end": int(end_s), "step": SCRAPE_S}
+        curves = []
+        for series in (await self._get("query_range", query=target["expr"], **span))["result"]:
+            found = {at_s: float(text) for at_s, text in series["values"]}
+            values = (found.get(first_s + n * SCRAPE_S, math.nan) for n in range(count))
+            legend = _legend(target["legendFormat"] or "{{alertname}}", series["metric"])
+            curves.append(Curve(legend, [one if math.isfinite(one) else None for one in values]))
+        return curves
+
+    async def _reaches_all(self) -> bool:
+        await asyncio.sleep(1)
+        with suppress(aiohttp.ClientError, TimeoutError):  # it is still starting
+            return len((await self._get("query", query="up == 1"))["result"]) == len(self._targets)
+        return False
+
+    async def _get(self, path: str, **parameters: str | int) -> Any:
+        url = f"http://{self._address}/api/v1/{path}"
+        async with self._session.get(url, params=parameters, raise_for_status=True) as answer:
+            return (await answer.json())["data"]
+
+
+def _legend(template: str, labels: Mapping[str, str]) -> str:
+    return re.sub(r"\{\{(\w+)\}\}", lambda match: labels.get(match[1], ""), template)
+
+
+def _seconds(duration: str) -> int:
+    return int(duration[:-1]) * {"s": 1, "m": 60, "h": 3_600, "d": 86_400}[duration[-1]]

@@ -1,0 +1,242 @@
+"""Starts the deployment for one incident: nodes, monitors, a datastore, and callers.
+
+The nodes n1, n2 and n3 run in eu, us and ap. Callers and monitors run in eu and us. The datastore
+is a stand-in: each replica is the Redis-protocol server of `rendezvous dev`, and the callers copy
+their markers to the replicas after a delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+import aiohttp
+from redis.asyncio import Redis
+
+from chaos.drill.evidence import TIMED_OUT, Call
+from chaos.hooks import Hooks, hooks_of
+from chaos.nodes import READY_TIMEOUT_S
+from rendezvous_raft.admin.target import Target
+from rendezvous_raft.client import AsyncClient
+from rendezvous_raft.devcluster.cluster import (
+    ClusterSettings,
+    DevCluster,
+    monitor_command,
+    node_command,
+)
+from rendezvous_raft.devcluster.delay_link import DelayLink
+from rendezvous_raft.devcluster.node_process import NodeProcess
+from rendezvous_raft.devcluster.store import DevStore
+from rendezvous_raft.devcluster.topology import LOOPBACK, DevNode, free_ports
+from rendezvous_raft.errors import RendezvousError
+from rendezvous_raft.interceptor.dev import DevReplicas
+from rendezvous_raft.lab.replicated_log import LOG_APP
+from rendezvous_raft.settings.toml import to_toml
+from rendezvous_raft.tls.identity import ClientRole
+
+REGIONS = ("eu", "us")
+REPLICAS = ("eu-1", "us-1", "us-2")
+SERVICE = "posts"
+REPLICATION_LAG_S = 0.8
+TIMEOUT_S = 5.0
+TIMERS = {"profile": "wan", "rtt_max_ms": 250}
+"""With these Raft timers, a busy machine causes no elections."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """What an incident needs beyond the usual deployment."""
+
+    monitors: Sequence[str] = ("eu-monitor-1", "us-monitor-1")
+    group: str = ""
+    limits: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """The limits of each node."""
+    tls: bool = False
+    has_links: bool = False
+    """Whether the traffic between regions passes proxies that can be cut."""
+    replicate: Mapping[str, object] | None = None
+    """Runs `rendezvous replicate` with these settings instead of a metadata store."""
+
+
+class Site:
+    """The parts that an incident can break. Closing `stack` stops all of them."""
+
+    cluster: DevCluster
+    service: DevReplicas
+    operator: Target
+
+    def __init__(self, directory: Path, layout: Layout, stack: AsyncExitStack) -> None:
+        self.directory = directory
+        self.layout = layout
+        self.http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30))
+        self.processes: dict[str, NodeProcess] = {}
+        self.targets: dict[str, dict[str, str]] = {}
+        """The Prometheus labels of each HTTP address."""
+        self.clients: dict[str, AsyncClient] = {}
+        self.replica_links: dict[str, DelayLink] = {}
+        self.region_links: dict[tuple[str, str], DelayLink] = {}
+        """The links from the callers and monitors of a region to a node of another region."""
+        self.stalled_replicas: set[str] = set()
+        self.stopped_regions: set[str] = set()
+        self.calls: list[Call] = []
+        self.started_s = time.time()
+        self.bugs: list[BaseException] = []
+        """The exceptions of background tasks."""
+        self._stack = stack
+        self._replicas: dict[str, Redis] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        stack.push_async_callback(self.http.close)
+
+    async def start(self) -> None:
+        """Starts all processes, and blocks until they are ready."""
+        await (self._start_store() if self.layout.replicate is None else self._start_service())
+        self._stack.push_async_callback(self._end_tasks)
+
+    def hooks(self, node: str) -> Hooks:
+        """Returns the switches for the disk, the clock and the memory of a node."""
+        return hooks_of(self.directory / node / "node.toml")
+
+    def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Runs a coroutine in the background, at most until the incident ends."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()):
+                self.bugs.append(error)
+
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(ended)
+        return task
+
+    def repeat(self, request: Callable[[Site, str], Coroutine[object, object, None]]) -> None:
+        """Begins one request per second in each region, however long earlier requests take."""
+
+        async def run() -> None:
+            while True:
+                for region in REGIONS:
+                    if region not in self.stopped_regions:
+                        self.spawn(request(self, region))
+                    await asyncio.sleep(1 / len(REGIONS))
+
+        self.spawn(run())
+
+    async def call(self, kind: str, region: str, call: Awaitable[object]) -> bool:
+        """Records the outcome of a call. Returns whether it succeeded."""
+        try:
+            error = TIMED_OUT if getattr(await call, "timed_out", False) else ""
+        except RendezvousError as failure:
+            error = failure.code
+        except (aiohttp.ClientError, TimeoutError) as failure:
+            error = str(getattr(failure, "status", "no answer"))
+        self.calls.append(Call(time.time() - self.started_s, kind, region, error))
+        return not error
+
+    async def replicate(self, branch_id: str) -> None:
+        """Stores the marker of a write on the replicas, after the replication lag."""
+        await asyncio.sleep(REPLICATION_LAG_S)
+        for name, replica in self._replicas.items():
+            if name not in self.stalled_replicas:
+                await replica.set(f"rendezvous:{branch_id}", int(time.time() * 1000))
+
+    async def _start_store(self) -> None:
+        layout, enter = self.layout, self._stack.enter_async_context
+        settings = ClusterSettings(
+            node_count=3,
+            regions=(*REGIONS, "ap"),
+            data_dir=self.directory,
+            all_links=layout.has_links,
+            tls=layout.tls,
+            ready_timeout_s=READY_TIMEOUT_S,
+        )
+        cluster = DevCluster(settings, report=lambda _event: None, command=self._node_command)
+        self.cluster = await enter(cluster)
+        self.operator = Target(cluster.endpoints, cluster.tls_files())
+        for node in cluster.nodes:
+            self._add(cluster.process(node.name), "node", node.region)
+            self._stack.callback(cluster.process(node.name).kill)
+        for name in REPLICAS:
+            store = DevStore((name,), delay_s=0)
+            self._stack.push_async_callback(store.stop)
+            await store.start({})
+            self._replicas[name] = await enter(Redis.from_url(store.urls[name]))
+            self.replica_links[name] = await self._link(store.urls[name])
+        for region in REGIONS:
+            endpoints = await self._endpoints(region)
+            for name in (name for name in layout.monitors if name.startswith(region)):
+                await self._start_monitor(name, region, endpoints)
+            files = cluster.tls_files(ClientRole.CLIENT)
+            self.clients[region] = await enter(
+                AsyncClient(endpoints, region=region, timeout=TIMEOUT_S, credentials=files)
+            )
+        for name in layout.monitors:
+            await self.processes[name].wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
+
+    async def _start_service(self) -> None:
+        settings = {"timers": TIMERS, **(self.layout.replicate or {})}
+        service = DevReplicas(LOG_APP, directory=self.directory, settings=settings)
+        async with asyncio.timeout(READY_TIMEOUT_S):
+            self.service = await self._stack.enter_async_context(service)
+        self.operator = Target(",".join(one.grpc_address for one in service.replicas))
+        for replica in service.replicas:
+            self._add(replica.process, "node", REGIONS[0])
+
+    def _node_command(self, node: DevNode, config_path: Path) -> Sequence[str]:
+        _python, _option, _module, *arguments = node_command(node, config_path)
+        variables = (
+            f"RENDEZVOUS_LIMITS={json.dumps(self.layout.limits.get(node.name, {}))}",
+            f"RENDEZVOUS_TIMERS={json.dumps(TIMERS)}",
+            f"PYTHONPATH={Path(__file__).parents[2]}",
+        )
+        return ("env", *variables, sys.executable, "-m", "chaos.hooks", *arguments)
+
+    async def _endpoints(self, region: str) -> list[str]:
+        endpoints = []
+        for node in sorted(self.cluster.nodes, key=lambda node: node.region != region):
+            address = node.grpc_address
+            if self.layout.has_links and node.region != region:
+                link = self.region_links[region, node.name] = await self._link(address)
+                address = link.address
+            endpoints.append(address)
+        return endpoints
+
+    async def _link(self, address: str) -> DelayLink:
+        port = int(address.rpartition(":")[2])
+        link = DelayLink(target_host=LOOPBACK, target_port=port, one_way_s=0)
+        return await self._stack.enter_async_context(link)
+
+    async def _start_monitor(self, name: str, region: str, endpoints: Sequence[str]) -> None:
+        links = (link for replica, link in self.replica_links.items() if replica.startswith(region))
+        probe = {"kind": "redis", "endpoints": [f"redis://{link.address}" for link in links]}
+        watch = {"service": SERVICE, "region": region, "group": self.layout.group, "probe": probe}
+        address, path = f"{LOOPBACK}:{free_ports(1)[0]}", self.directory / f"{name}.toml"
+        settings: dict[str, object] = {"endpoints": endpoints, "http_address": address}
+        if issuer := self.cluster.certificates:
+            settings |= asdict(
+                issuer.issue_for_monitor(name, services=(SERVICE,), regions=(region,))
+            )
+        path.write_text(to_toml({**settings, "watch": [watch]}), "utf-8")
+        process = NodeProcess(
+            name=name,
+            command=monitor_command(path),
+            http_address=address,
+            log_path=path.with_suffix(".log"),
+        )
+        self._stack.push_async_callback(process.stop, grace_s=0)
+        self._add(process, "monitor", region)
+        await process.start()
+
+    def _add(self, process: NodeProcess, role: str, region: str) -> None:
+        self.processes[process.name] = process
+        self.targets[process.http_address] = {"role": role, "node": process.name, "region": region}
+
+    async def _end_tasks(self) -> None:
+        while tasks := list(self._tasks):
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=1)
