@@ -23,7 +23,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 TARGET = Path(__file__).resolve().parent.parent / "deploy/grafana/dashboards"
+RULES = TARGET.parents[1] / "prometheus/rules/rendezvous.yml"
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 COLUMNS = 24
 """The width of a dashboard."""
@@ -83,7 +86,7 @@ def quantile(share: float, metric: str, by: str, selector: str = "{}") -> str:
 def durations(metric: str, by: str, selector: str = "{}") -> dict[str, str]:
     """Returns the queries for the median and the 99th percentile of a histogram, by one label."""
     return {
-        f"{{{{{by}}}}} 99 %": quantile(0.99, metric, by, selector),
+        f"{{{{{by}}}}} p99": quantile(0.99, metric, by, selector),
         f"{{{{{by}}}}} median": quantile(0.5, metric, by, selector),
     }
 
@@ -96,6 +99,26 @@ def of_shards(query: str, by: str) -> str:
 def ratio(part: str, whole: str) -> str:
     """Returns a share: 0 if nothing counts as part, and nothing if the whole is 0."""
     return f"({part} or {whole} * 0) / ({whole} > 0)"
+
+
+def failed_calls(by: str, operations: str = ".+") -> str:
+    """Returns the share of the calls that fail at the API, by labels."""
+    chosen = f'operation=~"{operations}"'
+    failed = rate("calls_total", by, f'{{{chosen}, outcome!="ok"}}')
+    return ratio(failed, rate("calls_total", by, f"{{{chosen}}}"))
+
+
+def timed_out(metric: str = "waits_total") -> str:
+    """Returns the share of the waits that time out, by region."""
+    return ratio(rate(metric, "region", '{outcome="timed_out"}'), rate(metric, "region"))
+
+
+def alert(name: str) -> str:
+    """Returns the expression of a supplied alert, so that a tile cannot disagree with it."""
+    groups = yaml.safe_load(RULES.read_text(encoding="utf-8"))["groups"]
+    rules = {rule["alert"]: rule["expr"] for group in groups for rule in group["rules"]}
+    query = " ".join(rules[f"Rendezvous{name}"].split())
+    return re.sub(r"\b(rendezvous_\w+)\b(?!\{)", r"\1{}", query)
 
 
 def faults(legend: str, query: str, reports: str = NODES_REPORT) -> dict[str, str]:
@@ -128,15 +151,15 @@ def alarm(
 WAITS = "wait_duration_seconds"
 WRITES = "raft_proposals_total"
 FAILED = '{outcome!~"applied|rejected|cancelled"}'
-TROUBLE = (
-    '{grpc_code=~"UNAVAILABLE|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|INTERNAL|UNKNOWN|DATA_LOSS"}'
-)
 NODES_DOWN = (
-    "count("
-    "max by (cluster, node)"
-    ' (label_replace(rendezvous_raft_peer_connected{}, "node", "$1", "peer", "(.+)"))'
-    " == 0 or max by (cluster, node) (rendezvous_raft_cut_off{}) == 1"
-    ' or max by (cluster, node) (up{job="rendezvous", role="node"}) == 0)'
+    f"count(count by (cluster, node) ({alert('MembersDown')}"
+    " or rendezvous_raft_diverged{} == 1 or rendezvous_replicate_serving{} == 0"
+    ' or rendezvous_tls_certificate_expiry_timestamp_seconds{role="node"} <= time()))'
+)
+NODES_FULL = (
+    "count(count by (cluster, node) (rendezvous_disk_read_only{} == 1"
+    " or rendezvous_state_bytes{} >= rendezvous_state_bytes_max{}"
+    " or rendezvous_replicate_history_bytes{} >= rendezvous_replicate_history_bytes_max{}))"
 )
 
 WAIT_DURATION = Panel(
@@ -149,15 +172,16 @@ WAIT_DURATION = Panel(
 PREVENTED = Panel(
     "Inconsistencies prevented",
     "ops",
-    "Readers per second that would have missed data without waiting. This is normal, and what"
-    " Rendezvous is for. It grows with the load and with the replication lag.",
+    "Stale reads per second that a wait has prevented. This is normal."
+    " The rate grows with the load and with the replication lag.",
     {"{{region}}": rate("inconsistencies_prevented_total", "region")},
 )
 WAIT_OUTCOMES = Panel(
     "Waits by outcome",
     "ops",
     "immediate: the data was there. blocked: the reader waited until it was. timed_out: the reader"
-    " gave up and may have read old data. Anything else is an error.",
+    " may have got stale data. deadline: the caller's own timeout came first. polled: a wait with"
+    " timeout 0 found open branches. Anything else is an error.",
     {"{{outcome}}": rate(f"{WAITS}_count", "outcome")},
     stacked=True,
 )
@@ -173,7 +197,7 @@ FAILED_WRITES = Panel(
     "Failed writes by reason",
     "ops",
     "A line at 0 is good. After unknown, proposal_timeout, leader_changed and disconnected, nobody"
-    " knows whether the write happened, and the SDK repeats it. All others changed nothing.",
+    " knows whether the write happened, and the SDK retries it. All others changed nothing.",
     faults("{{node}} {{outcome}}", rate(WRITES, "node, outcome", FAILED)),
 )
 LEADER = Panel(
@@ -186,7 +210,7 @@ LEADER = Panel(
     color_of_0="transparent",
 )
 UNAPPLIED = Panel(
-    "Committed entries that are not applied yet",
+    "Apply lag, in log entries",
     "short",
     "How far a node is behind. Near 0 is normal. A node that falls behind answers waits late.",
     {
@@ -195,7 +219,7 @@ UNAPPLIED = Panel(
     },
 )
 STALLS = Panel(
-    "Stalls of the event loop, 99 %",
+    "Event loop lag, p99",
     "s",
     "A node does everything on one event loop, so each stall delays all of its calls. Above 0.1 s,"
     " the machine is overloaded or swaps. Stalls of the leader cause elections.",
@@ -210,7 +234,7 @@ CALLS = Panel(
     stacked=True,
 )
 READERS = Panel(
-    "Readers that wait now",
+    "Blocked waits",
     "short",
     "It follows the load. A number that only grows means that nothing closes their branches.",
     {"{{region}}": "sum by (region) (rendezvous_waits_in_progress{})"},
@@ -238,6 +262,7 @@ OVERVIEW = Dashboard(
                 f'absent({NODES_REPORT}), "alertname", "no data: no node reports", "", "")'
             },
             kind="table",
+            height=12,
         ),
         alarm(
             "Nodes down",
@@ -245,31 +270,54 @@ OVERVIEW = Dashboard(
             "In all shards. One node of three may be down without harm. With two, the shard fails.",
             NODES_DOWN,
             red_from=1,
+            reports='up{job="rendezvous", role="node"}',
         ),
         alarm(
             "Nodes without a leader",
             "short",
-            "They cannot write. If it is all nodes of a shard, that shard has no majority.",
+            "They cannot write. If it is all nodes of a shard, that shard has no quorum.",
             "count(rendezvous_raft_has_leader{} == 0)",
+            red_from=1,
+        ),
+        alarm(
+            "Nodes out of space",
+            "short",
+            "Nodes whose disk is full, or whose state has reached its size limit.",
+            NODES_FULL,
             red_from=1,
         ),
         alarm(
             "Failed writes",
             "percentunit",
-            "Share of the writes that fail. The dashboard for Raft and disk shows the reason.",
-            ratio(
+            "Error rate of registrations or closes, whichever is higher, in the worst shard. Each"
+            ' retry counts as a call. "Failed calls by reason" shows the cause.',
+            f"max({failed_calls('cluster, operation', 'register|close')}) or "
+            + ratio(  # for nodes up to 0.6.0
                 f"sum(rate(rendezvous_{WRITES}{FAILED}[RATE]))",
                 f"sum(rate(rendezvous_{WRITES}{{}}[RATE]))",
             ),
             red_from=0.01,
         ),
         alarm(
+            "Other failed calls",
+            "percentunit",
+            "The highest error rate among waits, checks, new streams and replicated HTTP requests."
+            " Wait timeouts have their own tile.",
+            f"max({failed_calls('cluster, operation', 'wait|check|connect|http')})",
+            red_from=0.01,
+        ),
+        alarm(
+            "Waits that time out",
+            "percentunit",
+            "Share of the waits in the worst region. These readers fail or may get stale data.",
+            f"max({timed_out()}) or max({timed_out(f'{WAITS}_count')})",
+            red_from=0.05,
+        ),
+        alarm(
             "Regions without a monitor",
             "short",
-            "Branches are open there, and nobody closes them. All waits for them time out.",
-            "count(count by (region) (max by (cluster, region) (rendezvous_branches_open{}) > 0"
-            " unless sum by (cluster, region) (rendezvous_subscribers{}) > 0"
-            " unless sum by (cluster, region) (rendezvous_subscription_group_members{}) > 0))",
+            "A service has open branches there and no subscribed monitor, so its waits time out.",
+            f"count(count by (region) ({alert('MonitorMissing')}))",
             red_from=1,
         ),
         alarm(
@@ -281,28 +329,28 @@ OVERVIEW = Dashboard(
             reports=MONITORS_REPORT,
         ),
         alarm(
-            "Waits that time out",
-            "percentunit",
-            "Share of the readers that gave up, and may have read old data.",
-            ratio(
-                f'sum(rate(rendezvous_{WAITS}_count{{outcome="timed_out"}}[RATE]))',
-                f"sum(rate(rendezvous_{WAITS}_count{{}}[RATE]))",
-            ),
-            red_from=0.05,
+            "Services with overdue writes",
+            "short",
+            "A write is not visible after a minute and twice the usual replication lag. Replication"
+            " has stalled, or the writer failed after its registration.",
+            f"count(count by (service) ({alert('OldestPendingHigh')}))",
+            red_from=1,
+            reports=MONITORS_REPORT,
         ),
         READERS,
         WAIT_DURATION,
         Panel(
             "Calls that fail",
             "percentunit",
-            "Share of the calls that end with an error of the service. Invalid requests do not"
-            " count. Clients repeat most of these calls on another node.",
-            {
-                "{{region}}": ratio(
-                    rate("grpc_server_handled_total", "region", TROUBLE),
-                    rate("grpc_server_handled_total", "region"),
-                )
-            },
+            "Error rate at the API, including refusals and timeouts. Invalid requests do not count."
+            " Clients retry most of these calls on another node.",
+            {"{{operation}} in {{region}}": failed_calls("operation, region")},
+        ),
+        Panel(
+            "Failed calls by reason",
+            "ops",
+            "A line at 0 is good. RendezvousProposalsFailing in docs/alerts.md lists the reasons.",
+            faults("{{node}} {{outcome}}", rate("calls_total", "node, outcome", '{outcome!="ok"}')),
         ),
         CALLS,
         PREVENTED,
@@ -336,12 +384,7 @@ WAITS_AND_BRANCHES = Dashboard(
             "percentunit",
             "Share of the waits in a region. Look for the region's monitors and for the replication"
             " of its datastore.",
-            {
-                "{{region}}": ratio(
-                    rate(f"{WAITS}_count", "region", '{outcome="timed_out"}'),
-                    rate(f"{WAITS}_count", "region"),
-                )
-            },
+            {"{{region}}": timed_out()},
         ),
         READERS,
         OPEN_BRANCHES,
@@ -363,7 +406,7 @@ WAITS_AND_BRANCHES = Dashboard(
             "Requests that expire",
             "ops",
             "settled: normal clean-up, ten minutes after the last activity. open: nobody closed the"
-            " branches for an hour. Look for a missing monitor.",
+            " branches in time. Look for a missing monitor.",
             {"{{state}}": of_shards("rate(rendezvous_requests_expired_total{}[RATE])", "state")},
         ),
     ],
@@ -404,7 +447,7 @@ MONITORS = Dashboard(
             },
         ),
         Panel(
-            "Branches that monitors look for",
+            "Pending branches",
             "short",
             "It follows the load. Compare it with the open branches on the dashboard for waits.",
             {
@@ -415,12 +458,12 @@ MONITORS = Dashboard(
         Panel(
             "Probes by result",
             "ops",
-            "visible: the write has arrived. absent: not yet, so the monitor looks again later."
+            "visible: the write has arrived. absent: not yet, so the monitor retries later."
             " failed: the datastore did not answer.",
             {"{{region}} {{result}}": rate("monitor_probes_total", "region, result")},
         ),
         Panel(
-            "Duration of a probe, 99 %",
+            "Probe latency, p99",
             "s",
             "How long the datastore takes to answer a monitor. It adds to each blocked wait.",
             {"{{endpoint}}": quantile(0.99, "monitor_probe_duration_seconds", "endpoint")},
@@ -455,7 +498,7 @@ RAFT = Dashboard(
         LEADER,
         WRITE_OUTCOMES,
         Panel(
-            "Duration of writes",
+            "Commit latency",
             "s",
             "Until a write is committed and applied on the node that received it. Expect a round"
             " trip to the leader, and one from the leader to the nearest majority.",
@@ -463,7 +506,7 @@ RAFT = Dashboard(
         ),
         FAILED_WRITES,
         Panel(
-            "Duration of a disk sync",
+            "Fsync latency",
             "s",
             "Each write waits for the disks of a majority. A good disk needs 1 to 10 ms. If only"
             " one node is slow, move the leader away from it.",
@@ -475,7 +518,7 @@ RAFT = Dashboard(
         STALLS,
         UNAPPLIED,
         Panel(
-            "Duration of an engine turn, 99 %",
+            "Raft tick duration, p99",
             "s",
             "How long Raft itself keeps the event loop busy. If this is short but the event loop"
             " stalls, the cause is outside of the engine.",
@@ -509,10 +552,11 @@ RAFT = Dashboard(
             },
         ),
         Panel(
-            "Nodes that reach each other",
+            "Connected peers",
             "short",
             "To how many others each node is connected: all of them, in a healthy cluster. One low"
-            " line: this node is cut off. All lines lower by one: the node without a line is down.",
+            " line: this node is partitioned. All lines lower by one: the"
+            " node without a line is down.",
             {"{{node}}": "sum by (node) (rendezvous_raft_peer_connected{})"},
         ),
     ],
@@ -539,13 +583,14 @@ NODE = Dashboard(
         Panel(
             "State, as a share of its limit",
             "percentunit",
-            "At 100 %, registrations fail. Look for branches that nobody closes.",
+            "At 100 %, registrations fail, or this member is smaller than the others and may run"
+            " out of memory. Look for branches that nobody closes.",
             {"{{node}}": "rendezvous_state_bytes{} / rendezvous_state_bytes_max{}"},
         ),
         STALLS,
         CALLS,
         Panel(
-            "Duration of calls, 99 %",
+            "Call latency, p99",
             "s",
             "Waits may take long, because they block. Streams are left out, because they last as"
             " long as their client.",

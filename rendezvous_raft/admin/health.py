@@ -32,7 +32,7 @@ POLL_INTERVAL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The answers of the members, and the warnings about their security and their disks."""
+    """The answers of the members, and the warnings about calls, services, security and disks."""
 
     shards: Sequence[str]
     """The shard of each answer. A single cluster has the name ""."""
@@ -65,6 +65,7 @@ async def check_health(
             else await ask_shards(target)
         )
         warnings = _warnings(shards, answers)
+        warnings += [] if local else _lag_warnings(shards, answers)
         for index, one in enumerate(answers):
             if one.status and (problem := one.status.memory_problem):
                 if local:
@@ -86,8 +87,22 @@ def _warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[st
     }
     return [
         *cluster_warnings({name: one.security for name, one in nodes.items()}, time.time()),
-        *(f"{name}: {text}" for name, one in nodes.items() for text in one.disk_warnings),
+        *(
+            f"{name}: {text}"
+            for name, one in nodes.items()
+            for text in (*one.disk_warnings, *one.call_warnings)
+        ),
     ]
+
+
+def _lag_warnings(shards: Sequence[str], answers: Sequence[MemberAnswer]) -> list[str]:
+    """Returns the lagging services on which all ready members of a shard agree."""
+    agreed: dict[str, set[str]] = {}
+    for shard, answer in zip(shards, answers, strict=True):
+        if answer.status and answer.status.ready:
+            own = set(answer.status.lag_warnings)
+            agreed[shard] = agreed.get(shard, own) & own
+    return sorted({text for texts in agreed.values() for text in texts})
 
 
 def flatten(shards: Mapping[str, Sequence[MemberAnswer]]) -> tuple[list[str], list[MemberAnswer]]:

@@ -451,6 +451,10 @@ class ClusterDescription:
     """Signs of a failing disk, which do not keep the node from serving."""
     memory_problem: str = ""
     """Why the state is too large for the cluster or for the node. Empty: it fits."""
+    call_warnings: tuple[str, ...] = ()
+    """The kinds of calls that have kept failing on the node in the last minute."""
+    lag_warnings: tuple[str, ...] = ()
+    """Services whose branches stay open. A warning holds only if every ready member reports it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,9 +86,7 @@ class Interceptor(ClusterMember[History, Command, Result]):
             config, log, self._app, differences, metrics, parts.logger
         )
         self._relay = relay = Relay(config, log, delivery)
-        self._proxy = Proxy(
-            config, log, delivery, relay, lambda code: metrics.requests.labels(code).inc()
-        )
+        self._proxy = Proxy(config, log, delivery, relay, metrics.answered)
         self._tasks: list[asyncio.Task[None]] = []
         metrics.serving.set_function(lambda: not self._problem())
         metrics.diverged.set_function(lambda: bool(delivery.stopped_at or log.differs_at))

@@ -60,7 +60,7 @@ class Proxy:
         log: Log,
         delivery: Delivery,
         relay: Relay,
-        count: Callable[[str], None],
+        count: Callable[[str, int], None],
     ) -> None:
         self._relay = relay
         self.is_draining = False
@@ -97,7 +97,7 @@ class Proxy:
                 answer = _unknown("a majority did not confirm the request in time").answer
         finally:
             self._in_progress -= 1
-        self._count(answer.error or "answered")
+        self._count(answer.error, answer.status)
         stays = request.keep_alive and _is_whole(request) and not self.is_draining
         return _Verbatim(answer, index, stays_open=stays)
 
@@ -225,7 +225,7 @@ class _Connection(web.RequestHandler):
     waits for its answers. A client that has left looks the same, until a write fails.
     """
 
-    def __init__(self, server: web.Server, count: Callable[[str], None]) -> None:
+    def __init__(self, server: web.Server, count: Callable[[str, int], None]) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
@@ -288,7 +288,7 @@ class _Connection(web.RequestHandler):
         else:
             super().handle_error(request, status, exc, message)  # logs it
             refusal = _unknown("the interceptor has failed at the request")
-        self._count(refusal.answer.error)
+        self._count(refusal.answer.error, refusal.answer.status)
         return _Verbatim(refusal.answer, None, stays_open=False)
 
 

@@ -39,7 +39,7 @@ class MonitorMetrics:
         )
         self.oldest_pending = registry.gauge(
             "monitor_oldest_pending_seconds",
-            "Age of the oldest pending branch, 0 if there is none.",
+            "Age of the oldest branch whose write is not visible yet, 0 if there is none.",
             ("datastore", "service", "region"),
         )
         self.visibility_lag = registry.histogram(

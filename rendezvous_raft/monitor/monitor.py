@@ -66,6 +66,8 @@ CLOCK_SKEW_S = 5.0
 """Differences between the clocks of two machines up to this size are expected."""
 NEW_BRANCHES_RESERVE = 0.1
 """The share by which new branches may exceed `PENDING_MAX`, so that a backlog leaves them room."""
+CONFIRMED_S = 30.0
+"""How long a branch must stay pending before the statistics trust its registration time."""
 
 _log = structlog.get_logger(__name__)
 
@@ -82,7 +84,7 @@ class MonitorStatistics:
     closing: int
     """How many of them are visible but not closed yet."""
     oldest_pending_s: float
-    """Age of the oldest pending branch. 0 if there is none."""
+    """Age of the oldest branch whose write is not visible yet. 0 if there is none."""
     synced: bool
     """Whether the subscription is up and has delivered its list."""
     datastore_ready: bool
@@ -131,6 +133,8 @@ class OpenBranch:
     """Whether the change feeds have reported it."""
     is_backlog: bool = False
     """Whether its probes and its close yield to those of new branches (M6.1)."""
+    delivered_at: float = 0.0
+    """When the subscription delivered it, on the loop's clock."""
 
 
 class PendingSet(dict[str, OpenBranch]):
@@ -319,7 +323,15 @@ class Monitor:
     def statistics(self) -> MonitorStatistics:
         """Returns the current state. Takes time linear in the number of pending branches."""
         now = _now()
-        oldest = min((known.since for known in self._pending.values()), default=now)
+        absent = (known for known in self._pending.values() if known.visible_at is None)
+        # A node's wrong clock makes new branches look old, but those do not stay.
+        oldest = min(
+            (
+                one.since if now - one.delivered_at > CONFIRMED_S else one.delivered_at
+                for one in absent
+            ),
+            default=now,
+        )
         closers = self._shards.closers.values()
         # A shard that is not synced comes first: its break says why the monitor is not ready.
         subscribers = sorted(
@@ -381,6 +393,7 @@ class Monitor:
         if known is None:
             return
         known.is_backlog = is_backlog
+        known.delivered_at = now
         if feeds is not None:
             feeds.note_event()
             self._registration_was_late = known.reported = feeds.take(branch_id)

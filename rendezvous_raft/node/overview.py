@@ -29,6 +29,9 @@ BRANCHES_EXAMINED_MAX = 20_000
 """Further branches that one answer examines for all regions together: some milliseconds."""
 CONDITIONS_EXAMINED_MAX = 500
 WAITS_MAX = 20
+UNMONITORED_LAG_S = 5.0
+OVERDUE_LAG_S = 60.0
+"""The lags that need an operator, without and with a monitor. The alerts use the same values."""
 
 _Place = tuple[Service, Region]
 
@@ -145,6 +148,19 @@ class Overview:
             total=len(self._waits),
             oldest=tuple(map(self._descriptions.describe_wait, firsts[:WAITS_MAX])),
         )
+
+
+def lag_problems(*, service: str, region: str, monitors: int, lag_s: float | None) -> list[str]:
+    """Returns why the open branches of a service need an operator, the likely cause first.
+
+    The sentences contain no measurement, so those of different nodes can be compared.
+    """
+    where, found = region or "some region", []
+    if not monitors and (lag_s or 0) >= UNMONITORED_LAG_S:
+        found.append(f"{service} lags in {where}, where it has no monitor")
+    if (lag_s or 0) >= OVERDUE_LAG_S:
+        found.append(f"{service} lags in {where} by more than {OVERDUE_LAG_S:g} s")
+    return found
 
 
 def _places(state: State) -> tuple[list[_Place], bool]:

@@ -7,8 +7,10 @@ share the label `other`.
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect_left
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, TypeVar
 
 from prometheus_client import (
@@ -24,13 +26,23 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.metrics_core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
+from rendezvous_raft.observability.outcomes import (
+    OK,
+    TIMED_OUT,
+    RecentOutcomes,
+    operation_of,
+    outcome_of,
+)
 from rendezvous_raft.observability.output import lines_dropped
+from rendezvous_raft.protocol.limits import is_abandoned
 from rendezvous_raft.types import Standing, identity_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from rendezvous_raft.errors import RendezvousError
     from rendezvous_raft.node.node import NodeStatistics
+    from rendezvous_raft.node.overview import Visibility
     from rendezvous_raft.node.ports import ClusterStatus
 
 MetricT = TypeVar("MetricT", Counter, "Histogram")
@@ -38,7 +50,12 @@ MetricT = TypeVar("MetricT", Counter, "Histogram")
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 OTHER = "other"
 """Label for all names beyond the limit."""
+ANY_REGION = "any"
+"""Label for branches and waits that name no region."""
 
+_WAIT_RESULTS = dict.fromkeys(("immediate", "blocked"), OK) | dict.fromkeys(
+    ("timed_out", "deadline"), TIMED_OUT
+)
 _FAST = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
 _CALL = (*_FAST, 5.0, 10.0, 30.0, 60.0, 300.0)
 _ENTRY = (1, 2, 4, 8, 16, 32, 64, 128, 256)
@@ -90,6 +107,12 @@ class MetricsRegistry:
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=True)
+        self.recent = RecentOutcomes()
+
+    @cached_property
+    def call_outcomes(self) -> CallOutcomes:
+        """The counter that all APIs of the process share."""
+        return CallOutcomes(self)
 
     def counter(self, name: str, text: str, labels: Sequence[str] = ()) -> Counter:
         """Creates a counter. Prometheus adds `_total` to its name."""
@@ -121,6 +144,24 @@ class MetricsRegistry:
     def render(self) -> bytes:
         """Returns all metrics in Prometheus' text format."""
         return generate_latest(self._registry)
+
+
+class CallOutcomes:
+    """Counts how the calls of applications and monitors end at the API."""
+
+    def __init__(self, registry: MetricsRegistry) -> None:
+        self._recent = registry.recent
+        calls = registry.counter(
+            "calls",
+            "Calls by outcome: `ok`, a limit or an error code. Omits invalid calls and redirects.",
+            ["operation", "outcome"],
+        )
+        self._calls = cache(calls.labels)
+
+    def count(self, operation: str, outcome: str, count: int = 1) -> None:
+        """Counts calls that have ended."""
+        self._calls(operation, outcome).inc(count)
+        self._recent.add(f"{operation} calls", outcome, count)
 
 
 class OutputCollector(Collector):
@@ -246,6 +287,12 @@ class NodeMetrics:
                 "wait_duration_seconds", "Duration of waits by outcome.", ["outcome"], buckets=_CALL
             )
         )
+        waits = registry.counter(
+            "waits",
+            "Waits that were granted (`ok`) or `timed_out`, by the reader's region.",
+            ["region", "outcome"],
+        )
+        self._waits, self._recent = cache(waits.labels), registry.recent
         self._prevented = ByLabel(
             registry.counter(
                 "inconsistencies_prevented",
@@ -300,6 +347,10 @@ class NodeMetrics:
     def wait_done(self, outcome: str, seconds: float, region: str, *, prevented: bool) -> None:
         """A wait ended."""
         self._wait_seconds[outcome].record(seconds)
+        if result := _WAIT_RESULTS.get(outcome):
+            label = self._regions.label(region) or ANY_REGION
+            self._waits(label, result).inc()
+            self._recent.add(f"waits for region {label}", result)
         if prevented:
             self._prevented[self._regions.label(region)].inc()
 
@@ -330,11 +381,19 @@ class NodeMetrics:
         self._digest_revision.set(revision)
         self._digest.set(int(digest[:12], 16))  # a float holds 53 bits
 
-    def refresh(self, *, status: ClusterStatus, statistics: NodeStatistics) -> None:
-        """Updates the gauges. Called for each scrape."""
+    def refresh(
+        self,
+        *,
+        status: ClusterStatus,
+        statistics: NodeStatistics,
+        own_bytes_max: float = math.inf,
+        places: Sequence[Visibility] = (),
+    ) -> None:
+        """Updates the gauges for a scrape. `own_bytes_max` is this member's state size limit."""
         self._gauges.refresh_engine(status)
         self._faults.refresh(status)
-        self._gauges.refresh_node(statistics)
+        self._gauges.refresh_node(statistics, own_bytes_max)
+        self._gauges.refresh_services(places)
 
 
 class Totals:
@@ -395,7 +454,23 @@ class NodeGauges:
         self._requests = gauge("requests_open", "Requests in the state, including settled ones.")
         self._state = gauge("state_bytes", "Estimated memory of the replicated state.")
         self._state_max = gauge(
-            "state_bytes_max", "Registrations fail while the state has this size or more."
+            "state_bytes_max", "The lower of the cluster's state size limit and this member's own."
+        )
+        self._too_small = gauge(
+            "member_too_small",
+            "1 if the state exceeds this member's limit, which is below the cluster's.",
+        )
+        self._oldest = gauge(
+            "oldest_open_branch_seconds",
+            "Age of the oldest monitored branch that is open, 0 if there is none.",
+            ["service", "region"],
+        )
+        self._monitors = Totals(
+            gauge(
+                "monitors",
+                "Subscribed monitors: those on this node, and group members on all nodes.",
+                ["service", "region"],
+            )
         )
         self._open = Totals(
             gauge("branches_open", "Branches that are open in a region.", ["region"])
@@ -439,12 +514,31 @@ class NodeGauges:
             if member.name != status.name:
                 self._peers.labels(member.name).set(member.name in heard)
 
-    def refresh_node(self, statistics: NodeStatistics) -> None:
+    def refresh_services(self, places: Sequence[Visibility]) -> None:
+        """Updates the gauges about the lag and the monitors of each service."""
+        lags_s: dict[tuple[str, str], float] = {}
+        monitors = []
+        for one in places:
+            labels = (
+                self._services.label(one.service),
+                self._regions.label(one.region) or ANY_REGION,
+            )
+            monitors.append((labels, one.monitors))
+            if one.lag_s is not None:
+                lags_s[labels] = max(one.lag_s, lags_s.get(labels, 0))
+        self._monitors.show(monitors)
+        self._oldest.clear()
+        for labels, lag_s in lags_s.items():
+            self._oldest.labels(*labels).set(lag_s)
+
+    def refresh_node(self, statistics: NodeStatistics, own_bytes_max: float) -> None:
         """Updates the gauges about requests, waits and subscriptions."""
         self._in_flight.set(statistics.proposals_in_flight)
         self._requests.set(statistics.requests)
         self._state.set(statistics.state_bytes)
-        self._state_max.set(statistics.state_bytes_max)
+        self._state_max.set(min(statistics.state_bytes_max, own_bytes_max))
+        is_smaller = own_bytes_max < statistics.state_bytes_max
+        self._too_small.set(is_smaller and statistics.state_bytes >= own_bytes_max)
         self._waits.set(statistics.waits_in_progress)
         self._queue.set(statistics.subscription_queue_len_longest)
         self._draining.set(statistics.draining)
@@ -548,6 +642,7 @@ class CallCounters:
     def __init__(self, parent: ServerMetrics, *, service: str, method: str, wire: str) -> None:
         self._parent = parent
         self._labels = (service, method)
+        self._operation = operation_of(method)
         self._started = [parent.started.labels(service, method)]
         if wire:
             self._started.append(parent.compat.labels(wire, method))
@@ -559,8 +654,20 @@ class CallCounters:
         for counter in self._started:
             counter.inc()
 
-    def handled(self, code: str, count: int = 1) -> None:
-        """Calls ended with this gRPC status."""
+    def handled(self, code: str, count: int = 1, error: RendezvousError | None = None) -> None:
+        """Calls ended with this gRPC status, and with this error unless they succeeded."""
+        self._count(code, count)
+        if self._operation and (outcome := outcome_of(self._operation, error)):
+            self._parent.outcomes.count(self._operation, outcome, count)
+
+    def cancelled(self, *, waited_s: float, left_s: float) -> None:
+        """A caller cancelled a call `left_s` before its deadline, perhaps for its own timeout."""
+        self._count("CANCELLED", 1)
+        may_block = self._operation in {"", "connect", "wait"}
+        if not may_block and is_abandoned(waited_s=waited_s, left_s=left_s):
+            self._parent.outcomes.count(self._operation, "deadline")
+
+    def _count(self, code: str, count: int) -> None:
         counter = self._handled.get(code)
         if counter is None:
             counter = self._handled[code] = self._parent.handled.labels(*self._labels, code)
@@ -575,6 +682,7 @@ class ServerMetrics:
             "build_info", "Always 1. The labels contain the versions.", ["version", "python"]
         )
         build.labels(version, python).set(1)
+        self.outcomes = registry.call_outcomes
         labels = ["grpc_service", "grpc_method"]
         self.started = registry.counter(
             "grpc_server_started", "Calls started. A stream counts once.", labels
@@ -652,6 +760,7 @@ class ReplicaMetrics:
         self.requests = registry.counter(
             "replicate_requests", "Requests of clients: `answered`, or the error.", ("outcome",)
         )
+        self._outcomes = registry.call_outcomes
         self.restarts = registry.counter("replicate_app_restarts", "Recoveries of the application.")
         self.differences = registry.counter(
             "replicate_differences",
@@ -665,3 +774,9 @@ class ReplicaMetrics:
         self.delivery = registry.histogram(
             "replicate_delivery_seconds", "Time that the application took for an ordered request."
         )
+
+    def answered(self, error: str, status: int) -> None:
+        """Counts a request. `error` is empty if the application has answered it."""
+        self.requests.labels(error or "answered").inc()
+        if not error or (status >= 500 and error != "shutting_down"):
+            self._outcomes.count("http", error or OK)

@@ -341,3 +341,16 @@ def branch_prefix(service: str) -> str:
     """
     allowed = re.sub(ID_ALPHABET.replace("[", "[^", 1), "_", service)
     return allowed[: ID_BYTES_MAX - ULID_LENGTH - 1] + "-"
+
+
+ABANDONED_S = 1.0
+"""A caller that cancels a call after this time has given up on the answer."""
+
+
+def is_abandoned(*, waited_s: float, left_s: float) -> bool:
+    """Returns whether a cancelled call counts as a timeout. `left_s` remained to its deadline.
+
+    A client's own timeout reaches the node as a cancellation: shortly before the deadline, or at
+    any time if the client has sent no deadline.
+    """
+    return waited_s >= min(ABANDONED_S, left_s)

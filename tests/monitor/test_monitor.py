@@ -73,7 +73,10 @@ def test_a_branch_of_another_member_keeps_its_age(
     async def story(bench: Bench) -> None:
         bench.register("b1", ago_s=ago_s)
         await advance(0.5)
-        assert age_s < bench.monitor.statistics().oldest_pending_s < age_s + 1.0
+        assert age_s < bench.monitor.pending(limit=1)[0].age_s < age_s + 1.0
+        assert bench.monitor.statistics().oldest_pending_s < 1.0  # a clock may be wrong
+        await advance(40)
+        assert age_s + 40 < bench.monitor.statistics().oldest_pending_s < age_s + 41
 
     scenario(story, bench)
 

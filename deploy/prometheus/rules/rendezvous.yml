@@ -44,7 +44,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Only {{ $value }} voters of cluster {{ $labels.cluster }} are up, no majority.
+          summary: "Cluster {{ $labels.cluster }} has no quorum. Connected voters: {{ $value }}."
           runbook_url: docs/alerts.md#rendezvousinsufficientmembers
 
       # The peers report it too, for a Prometheus that does not see the member itself.
@@ -58,7 +58,7 @@ groups:
           ) == 1
         labels: {severity: critical}
         annotations:
-          summary: The data of {{ $labels.node }} differs from cluster {{ $labels.cluster }}.
+          summary: Node {{ $labels.node }} has diverged from cluster {{ $labels.cluster }}.
           runbook_url: docs/alerts.md#rendezvousmemberdiverged
 
       # A member that the leader does not hear counts for no quorum, even if others reach it.
@@ -73,12 +73,13 @@ groups:
             ), "node", "$1", "peer", "(.+)"
           )) == 0
           or max by (cluster, node) (rendezvous_raft_cut_off) == 1
+            unless on (cluster) max by (cluster) (rendezvous_raft_has_leader) == 0
           or max by (cluster, node) (rendezvous_raft_halted) == 1
           or max by (cluster, node) (up{job="rendezvous", role="node"}) == 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down or cut off.
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down or partitioned.
           runbook_url: docs/alerts.md#rendezvousmembersdown
 
       # One change counts twice: a node loses its leader, and then learns of a new one.
@@ -102,16 +103,74 @@ groups:
 
   - name: rendezvous-writes
     rules:
+      - alert: RendezvousStateFull
+        expr: |
+          sum by (cluster, limit) (
+            rate(rendezvous_limits_exceeded_total{limit=~"state_bytes_max|requests_open_max"}[5m])
+          ) > 0
+          unless (
+            sum by (cluster, limit) (rate(rendezvous_limits_exceeded_total[1m])) == 0
+            unless on (cluster) rendezvous_state_bytes >= rendezvous_state_bytes_max
+          )
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Cluster {{ $labels.cluster }} rejects registrations, because its state has reached the
+            limit {{ $labels.limit }}.
+          runbook_url: docs/alerts.md#rendezvousstatefull
+
+      # Each node and operation has its own share, so that other traffic hides no failure. The part
+      # after `or` covers nodes up to 0.6.0. The alert ends after a good minute, and leaves a lost
+      # quorum to RendezvousNoLeader.
       - alert: RendezvousProposalsFailing
         expr: |
-          sum by (cluster, node) (
-            rate(rendezvous_raft_proposals_total{outcome!~"applied|rejected|cancelled"}[5m])
-          ) / sum by (cluster, node) (rate(rendezvous_raft_proposals_total[5m])) > 0.01
+          (
+            sum by (cluster, node, operation, outcome) (rate(rendezvous_calls_total{
+              operation=~"register|close", outcome!~"ok|state_bytes_max|requests_open_max"
+            }[5m])) / ignoring (outcome) group_left
+              sum by (cluster, node, operation) (rate(rendezvous_calls_total[5m]))
+            or sum by (cluster, node) (
+              rate(rendezvous_raft_proposals_total{outcome!~"applied|rejected|cancelled"}[5m])
+            ) / sum by (cluster, node) (rate(rendezvous_raft_proposals_total[5m]))
+              unless on (cluster, node) rendezvous_member_too_small
+          ) > 0.01
+          unless on (cluster, node, operation) (
+            sum by (cluster, node, operation) (rate(rendezvous_calls_total{outcome!="ok"}[1m]))
+              <= 0.01 * sum by (cluster, node, operation) (rate(rendezvous_calls_total[1m]))
+            and on (cluster) rate(rendezvous_calls_total{outcome="ok"}[1m]) > 0
+          )
+          unless on (cluster) max by (cluster) (max_over_time(rendezvous_raft_has_leader[1m])) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the writes at {{ $labels.node }} fail."
+          summary: >-
+            {{ $value | humanizePercentage }} of the {{ or $labels.operation "write" }} calls at
+            {{ $labels.node }} fail{{ with $labels.outcome }} with {{ . }}{{ end }}.
           runbook_url: docs/alerts.md#rendezvousproposalsfailing
+
+      # The same for all other operations.
+      - alert: RendezvousCallsFailing
+        expr: |
+          (
+            sum by (cluster, node, operation, outcome) (rate(rendezvous_calls_total{
+              operation!~"register|close", outcome!="ok"
+            }[5m])) / ignoring (outcome) group_left
+              sum by (cluster, node, operation) (rate(rendezvous_calls_total[5m]))
+          ) > 0.01
+          unless on (cluster, node, operation) (
+            sum by (cluster, node, operation) (rate(rendezvous_calls_total{outcome!="ok"}[1m]))
+              <= 0.01 * sum by (cluster, node, operation) (rate(rendezvous_calls_total[1m]))
+            and on (cluster) rate(rendezvous_calls_total{outcome="ok"}[1m]) > 0
+          )
+          unless on (cluster) max by (cluster) (max_over_time(rendezvous_raft_has_leader[1m])) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $value | humanizePercentage }} of the {{ $labels.operation }} calls at
+            {{ $labels.node }} fail with {{ $labels.outcome }}.
+          runbook_url: docs/alerts.md#rendezvouscallsfailing
 
       - alert: RendezvousProposalsOutcomeUnknown
         expr: |
@@ -132,7 +191,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 1 % of the writes at node {{ $labels.node }} take over {{ $value | humanize }} s.
+          summary: The p99 commit latency at {{ $labels.node }} is {{ $value | humanizeDuration }}.
           runbook_url: docs/alerts.md#rendezvouscommitslow
 
       - alert: RendezvousSyncSlow
@@ -143,7 +202,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The disk of node {{ $labels.node }} needs {{ $value | humanize }} s for a sync.
+          summary: The p99 fsync latency of {{ $labels.node }} is {{ $value | humanizeDuration }}.
           runbook_url: docs/alerts.md#rendezvoussyncslow
 
   - name: rendezvous-node
@@ -191,8 +250,19 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} stalls for up to {{ $value | humanize }} s.
+          summary: The p99 event loop lag of {{ $labels.node }} is {{ $value | humanizeDuration }}.
           runbook_url: docs/alerts.md#rendezvouseventlooplag
+
+      - alert: RendezvousMemberTooSmall
+        expr: |
+          rendezvous_member_too_small == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Node {{ $labels.node }} may run out of memory. The state exceeds its size limit, which
+            is lower than that of the other members.
+          runbook_url: docs/alerts.md#rendezvousmembertoosmall
 
       - alert: RendezvousStateNearLimit
         expr: rendezvous_state_bytes / rendezvous_state_bytes_max > 0.8
@@ -223,8 +293,19 @@ groups:
           summary: Node {{ $labels.node }} will soon refuse new connections.
           runbook_url: docs/alerts.md#rendezvousconnectionsnearlimit
 
+      - alert: RendezvousCertificateExpired
+        expr: |
+          rendezvous_tls_certificate_expiry_timestamp_seconds <= time()
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            The {{ $labels.plane }} certificate of {{ $labels.node }} has expired, so new
+            connections fail.
+          runbook_url: docs/alerts.md#rendezvouscertificateexpired
+
       - alert: RendezvousCertificateExpiring
-        expr: rendezvous_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: rendezvous_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400 > 0
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -259,7 +340,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The copies of {{ $labels.cluster }} answer differently, says {{ $labels.node }}.
+          summary: The application at {{ $labels.node }} and its other copies answer differently.
           runbook_url: docs/alerts.md#rendezvousreplicadiverged
 
       - alert: RendezvousReplicaOutOfService
@@ -278,34 +359,72 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The requests of {{ $labels.cluster }} nearly fill history_bytes_max.
+          summary: The request history of {{ $labels.cluster }} exceeds 80 % of history_bytes_max.
           runbook_url: docs/alerts.md#rendezvoushistorynearlimit
 
   - name: rendezvous-waits
     rules:
-      # A node reports only its own subscribers, but the members of groups on all nodes.
+      # A working monitor cannot subscribe at a node without a quorum, and does not subscribe before
+      # its datastore answers. The parts with rendezvous_subscribers cover nodes up to 0.6.0.
       - alert: RendezvousMonitorMissing
         expr: |
-          max by (cluster, region) (rendezvous_branches_open) > 0
-          unless sum by (cluster, region) (rendezvous_subscribers) > 0
-          unless sum by (cluster, region) (rendezvous_subscription_group_members) > 0
+          (
+            max by (cluster, service, region) (
+              rendezvous_oldest_open_branch_seconds
+                unless on (cluster, node) rendezvous_raft_cut_off == 1
+            ) > 5
+              unless on (cluster, service, region) rendezvous_monitors > 0
+              unless on (cluster, service, region)
+                (rendezvous_subscribers > 0 unless on (cluster, node) rendezvous_monitors)
+            or max by (cluster, region) (
+              rendezvous_branches_open{region!=""}
+                unless on (cluster, node) rendezvous_raft_cut_off == 1
+            ) > 0
+              unless on (cluster, region) rendezvous_subscribers > 0
+              unless on (cluster, region) rendezvous_subscription_group_members > 0
+              unless on (cluster) rendezvous_member_too_small
+          )
+          unless on (cluster, region) rendezvous_monitor_endpoint_up == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Region {{ $labels.region }} has no monitor, so waits there time out.
+          summary: >-
+            No monitor is subscribed{{ with $labels.service }} to service {{ . }}{{ end }} in region
+            {{ $labels.region }}, so waits for these writes time out.
           runbook_url: docs/alerts.md#rendezvousmonitormissing
 
+      # The alert ends after a good minute. The part after `or` covers nodes up to 0.6.0.
       - alert: RendezvousWaitTimeoutsHigh
         expr: |
-          sum by (cluster, region) (
-            rate(rendezvous_wait_duration_seconds_count{outcome="timed_out"}[10m])
-          ) / sum by (cluster, region) (rate(rendezvous_wait_duration_seconds_count[10m])) > 0.05
+          (
+            sum by (cluster, region) (rate(rendezvous_waits_total{outcome="timed_out"}[5m]))
+              / sum by (cluster, region) (rate(rendezvous_waits_total[5m])) > 0.05
+            unless sum by (cluster, region) (rate(rendezvous_waits_total{outcome="timed_out"}[1m]))
+              / sum by (cluster, region) (rate(rendezvous_waits_total[1m])) <= 0.05
+          ) or sum by (cluster, region) (
+            rate(rendezvous_wait_duration_seconds_count{outcome="timed_out"}[5m])
+              unless on (cluster, node) rendezvous_waits_total
+          ) / sum by (cluster, region) (rate(rendezvous_wait_duration_seconds_count[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: |-
-            {{ $value | humanizePercentage }} of the waits in region {{ $labels.region }} time out.
+          summary: >-
+            {{ $value | humanizePercentage }} of the waits for region {{ $labels.region }} time out.
+            These readers fail or may get stale data.
           runbook_url: docs/alerts.md#rendezvouswaittimeoutshigh
+
+      # Applications export this metric. No node can count a call that never reaches it.
+      - alert: RendezvousReadsUnprotected
+        expr: |
+          sum by (job, reason) (
+            rate(rendezvous_reads_without_evidence_total{reason=~"unavailable|timeout"}[5m])
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Reads of application {{ $labels.job }} may return stale data ({{ $labels.reason }}).
+          runbook_url: docs/alerts.md#rendezvousreadsunprotected
 
       - alert: RendezvousOpenRequestsExpired
         expr: max by (cluster) (increase(rendezvous_requests_expired_total{state="open"}[15m])) > 0
@@ -321,7 +440,7 @@ groups:
           ) > 3
         labels: {severity: warning}
         annotations:
-          summary: Monitors read too slowly from node {{ $labels.node }}, and start over.
+          summary: Monitors read too slowly from node {{ $labels.node }}, and must resubscribe.
           runbook_url: docs/alerts.md#rendezvoussubscriptionresyncs
 
   - name: rendezvous-monitors
@@ -354,7 +473,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Monitors in {{ $labels.region }} get no answer from {{ $labels.endpoint }}.
+          summary: Datastore {{ $labels.endpoint }} does not answer monitors in {{ $labels.region }}.
           runbook_url: docs/alerts.md#rendezvousmonitorendpointdown
 
       # Some datastores replicate in minutes, so what is usual is what the last day was like.
@@ -391,6 +510,6 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: |-
-            A write of {{ $labels.service }} has not arrived in {{ $labels.region }} for
-            {{ $value | humanizeDuration }}. Its readers wait.
+            A write of {{ $labels.service }} is still not visible in {{ $labels.region }} after
+            {{ $value | humanizeDuration }}. Waits for it time out.
           runbook_url: docs/alerts.md#rendezvousoldestpendinghigh

@@ -14,6 +14,7 @@ from rendezvous_raft._proto.rendezvous.v1 import admin_service_pb2 as pb
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument, PermissionDenied
 from rendezvous_raft.node.calls import Freshness
 from rendezvous_raft.node.member import memory_problem
+from rendezvous_raft.node.overview import lag_problems
 from rendezvous_raft.protocol.limits import PAGE_SIZE_MAX
 from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.server.api import answers, shard_service
@@ -118,6 +119,13 @@ class AdminService:
             security=security.status() if security else None,
         )
         answer.memory_problem = memory_problem(status, statistics, self._node.limits)
+        answer.call_warnings.extend(self._checks.failing_calls())
+        for one in self._store.overview.services().places if self._store else ():
+            answer.lag_warnings.extend(
+                lag_problems(
+                    service=one.service, region=one.region, monitors=one.monitors, lag_s=one.lag_s
+                )
+            )
         return answer
 
     async def get_digest(self, request: pb.GetDigestRequest, call: Call) -> pb.GetDigestResponse:

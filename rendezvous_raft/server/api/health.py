@@ -73,6 +73,7 @@ class HealthChecks:
         loop_idle_s: Callable[[], float],
         engine_idle_s: Callable[[], float],
         security: SecurityReports | None = None,
+        failing_calls: Callable[[], list[str]] = list,
     ) -> None:
         """Keeps what the checks look at.
 
@@ -82,8 +83,10 @@ class HealthChecks:
             loop_idle_s: returns the seconds since the event loop last ran its timer.
             engine_idle_s: returns the seconds since the engine last ran.
             security: knows whether the certificates let clients connect.
+            failing_calls: returns which calls keep failing. They do not affect readiness.
         """
         self.security = security
+        self.failing_calls = failing_calls
         self._node = node
         self._drain = drain
         self._loop_idle_s = loop_idle_s

@@ -264,7 +264,12 @@ class HttpServer:
     async def metrics(self, request: web.Request) -> web.Response:
         """Answers with all metrics in Prometheus text format."""
         del request
-        self._node_metrics.refresh(status=self._node.status(), statistics=self._node.statistics())
+        self._node_metrics.refresh(
+            status=self._node.status(),
+            statistics=self._node.statistics(),
+            own_bytes_max=self._node.limits.state_bytes_max,
+            places=self._store.overview.services().places if self._store else (),
+        )
         headers = {**HEADERS, "Content-Type": CONTENT_TYPE}
         return web.Response(body=self._registry.render(), headers=headers)
 

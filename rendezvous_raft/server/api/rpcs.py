@@ -176,26 +176,27 @@ class RpcHandlers:
             else:
                 started()
                 began_s = time.perf_counter()
-                status = "OK"
+                # None when the client set no deadline, although the type stubs exclude it.
+                remaining_s: float | None = context.time_remaining()
+                if remaining_s is None or remaining_s > duration_max_s:
+                    remaining_s = duration_max_s
                 try:
-                    # None when the client set no deadline, although the type stubs exclude it.
-                    remaining_s: float | None = context.time_remaining()
-                    if remaining_s is None or remaining_s > duration_max_s:
-                        remaining_s = duration_max_s
                     response = await call_method(
                         request, Call(context, deadline_s=monotonic_s() + remaining_s, ids=ids)
                     )
                     if response is not None:
                         check_size(response)
-                    return response
                 except asyncio.CancelledError:
-                    status = "CANCELLED"
+                    waited_s = time.perf_counter() - began_s
+                    counters.cancelled(waited_s=waited_s, left_s=remaining_s - waited_s)
                     raise
                 except Exception as fault:  # noqa: BLE001  gRPC would not explain it to the client
                     error = reporter.for_client(fault, method=name)
-                    status = status_of(error).name
+                    handled(status_of(error).name, error=error)
+                else:
+                    handled("OK")
+                    return response
                 finally:
-                    handled(status)
                     seconds.record(time.perf_counter() - began_s)
             if not aborts:
                 return error

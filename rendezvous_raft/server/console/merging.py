@@ -10,20 +10,24 @@ from __future__ import annotations
 import heapq
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic import TypeAdapter
 
 from rendezvous_raft import errors
-from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX
+from rendezvous_raft.node.overview import PLACES_MAX, WAITS_MAX, lag_problems
 from rendezvous_raft.settings.inputs import suggestion
 from rendezvous_raft.tls.protection import SecurityStatus, cluster_warnings
 
 View = dict[str, Any]
 """What `views.py` returns, after it has been through JSON."""
 _SECURITY = TypeAdapter(SecurityStatus)
+CLOCK_SPREAD_S_MAX = 30.0
+"""Views are a few seconds apart. A larger difference between their times is a wrong clock."""
+LISTED_MAX = 3
+"""Problems of one kind that the banner names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +87,12 @@ def overview(shards: Sequence[ShardAnswers], *, with_requests: bool) -> View:
     has_more = any(view["has_more_places"] for shard in shards for view in shard.views)
     return {
         "shards": summaries,
-        "warnings": _shared_warnings(shards),
+        "problems": [
+            text
+            for one in zip(shards, summaries, of_shards, strict=True)
+            for text in _problems(*one, is_sharded=len(shards) > 1)
+        ],
+        "warnings": _shared_warnings(shards) + _clock_warnings(shards),
         "places": places if with_requests else [{**one, "request_id": None} for one in places],
         "has_more_places": has_more or len(merged) > PLACES_MAX,
         "is_lag_complete": all(shard["health"] == "up" for shard in summaries),
@@ -130,6 +139,51 @@ def _why_undescribed(shard: ShardAnswers, answers: Sequence[Answer]) -> errors.R
             return answer.error
     reasons = "; ".join(f"{answer.name}: {answer.reason}" for answer in answers)
     return errors.Unavailable(f"no node of the shard {shard.name} is ready ({reasons})")
+
+
+# The banner
+
+
+def _problems(
+    shard: ShardAnswers, summary: View, places: Sequence[View], *, is_sharded: bool
+) -> Iterator[str]:
+    """Yields what needs an operator in one shard: causes first, and then their effects."""
+    if is_sharded and summary["health"] == "down":
+        yield f"shard {shard.name} is down"
+        return
+    for one in summary["members"]:
+        if one["health"] == "not_ready":
+            yield f"{one['name']} is not ready ({one['problem']})"
+        elif one["health"] == "down":
+            yield f"{one['name']} in {one['region']} is down"
+    # Older versions report neither memory nor calls. The sizes after the colon keep changing.
+    memory = (view.get("memory_problem", "").partition(":")[0] for view in shard.views)
+    yield from filter(None, dict.fromkeys(memory))
+    lags = [
+        text
+        for one in places
+        if summary["health"] == "up"  # without a quorum, no monitor can close a branch
+        for text in lag_problems(
+            service=f"\u2068{one['service']}\u2069",  # isolates right-to-left text
+            region=one["region"],
+            monitors=one["monitors"],
+            lag_s=one["lag_s"],
+        )[:1]
+    ]
+    yield from lags if len(lags) < LISTED_MAX else [f"visibility lags in {len(lags)} places"]
+    calls = [f"{v['name']}: {text}" for v in shard.views for text in v.get("failing_calls", ())]
+    yield from calls[:LISTED_MAX]
+
+
+def _has_wrong_clock(shard: ShardAnswers) -> bool:
+    times_ms: list[int] = [view["now_ms"] for view in shard.views]
+    return max(times_ms, default=0) - min(times_ms, default=0) > 1000 * CLOCK_SPREAD_S_MAX
+
+
+def _clock_warnings(shards: Sequence[ShardAnswers]) -> list[str]:
+    if any(map(_has_wrong_clock, shards)):
+        return ["the members' clocks differ, so lags are unknown and ages may be wrong"]
+    return []
 
 
 # Members
@@ -197,7 +251,11 @@ def _member(node: Answer, listed: View) -> View:
         health, problem = "down", node.reason
     if not node.view and listed.get("diverged"):
         warnings.append(listed["diverged"])
+    view = node.view or {}
     return {
+        "failures": list(
+            filter(None, [view.get("memory_problem"), *view.get("failing_calls", ())])
+        ),
         "name": node.name,
         "region": node.region,
         "standing": listed.get("standing", "voter"),
@@ -231,6 +289,9 @@ def _places(shard: ShardAnswers) -> list[View]:
     lone: Counter[tuple[str, str]] = Counter()
     for place in (place for view in shard.views for place in view["places"]):
         lone[place["service"], place["region"]] += place["lone_monitors"]
+    places = source["places"] if source else []
+    if _has_wrong_clock(shard):
+        places = [one | {"lag_s": None} if one["lag_s"] else one for one in places]
     return [
         {
             **one,
@@ -239,7 +300,7 @@ def _places(shard: ShardAnswers) -> list[View]:
             + lone[one["service"], one["region"]],
             "is_lag_known": one["lag_s"] is not None,
         }
-        for one in (source["places"] if source else ())
+        for one in places
     ]
 
 

@@ -14,7 +14,7 @@ from functools import cache, partial
 from importlib import resources
 from typing import TYPE_CHECKING
 
-from rendezvous_raft.node.member import disk_warnings
+from rendezvous_raft.node.member import disk_warnings, memory_problem
 from rendezvous_raft.server.console.pacing import SharedAnswer, Turns
 from rendezvous_raft.types import Role
 
@@ -55,6 +55,7 @@ class OwnViews:
         node: The node.
         describe: Describes a request of the local replica, given its id and a page token.
         not_ready: Returns the readiness checks that fail.
+        failing_calls: Returns which calls keep failing.
         security: Returns how the node is protected, and which certificates expire.
         enforces_roles: Whether `authorization` is `enforce`.
         facts: What the header of the page shows besides the name of the node.
@@ -66,6 +67,7 @@ class OwnViews:
         *,
         describe: Callable[[str, str], Awaitable[object]],
         not_ready: Callable[[], Sequence[str]],
+        failing_calls: Callable[[], Sequence[str]],
         security: Callable[[], SecurityStatus | None],
         enforces_roles: bool,
         facts: dict[str, str],
@@ -74,6 +76,7 @@ class OwnViews:
         self._node = node
         self._describe = describe
         self._not_ready = not_ready
+        self._failing_calls = failing_calls
         self._security = security
         self._facts = facts
         self._answers = {
@@ -114,6 +117,8 @@ class OwnViews:
             "now_ms": node.clock.wall_ms(),
             "not_ready": self._not_ready(),
             "disk_warnings": disk_warnings(status),
+            "memory_problem": memory_problem(status, node.statistics(), node.limits),
+            "failing_calls": self._failing_calls(),
             "security": self._security(),
             "members": members(status),
             "places": [

@@ -191,6 +191,8 @@ class GetClusterStatusResponse(_message.Message):
     DIVERGED_FIELD_NUMBER: _builtins.int
     DISK_WARNINGS_FIELD_NUMBER: _builtins.int
     MEMORY_PROBLEM_FIELD_NUMBER: _builtins.int
+    CALL_WARNINGS_FIELD_NUMBER: _builtins.int
+    LAG_WARNINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the answering node."""
     region: _builtins.str
@@ -267,6 +269,16 @@ class GetClusterStatusResponse(_message.Message):
     def disk_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Signs of a failing disk, which do not keep the node from serving."""
 
+    @_builtins.property
+    def call_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The kinds of calls that have kept failing on this node in the last minute, with the reasons."""
+
+    @_builtins.property
+    def lag_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Services whose branches stay open, or that have no monitor. A node does not know all monitors
+        of other nodes, so a warning holds only if every ready member reports it.
+        """
+
     def __init__(
         self,
         *,
@@ -300,10 +312,12 @@ class GetClusterStatusResponse(_message.Message):
         diverged: _builtins.str = ...,
         disk_warnings: _abc.Iterable[_builtins.str] | None = ...,
         memory_problem: _builtins.str = ...,
+        call_warnings: _abc.Iterable[_builtins.str] | None = ...,
+        lag_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "memory_problem", b"memory_problem", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "branches_open", b"branches_open", "call_warnings", b"call_warnings", "cluster_identity", b"cluster_identity", "commit_index", b"commit_index", "disk_warnings", b"disk_warnings", "diverged", b"diverged", "durability", b"durability", "failed_checks", b"failed_checks", "halted", b"halted", "lag_warnings", b"lag_warnings", "leader", b"leader", "log_entries", b"log_entries", "members", b"members", "memory_problem", b"memory_problem", "name", b"name", "not_member", b"not_member", "pid", b"pid", "preferred_leader_notes", b"preferred_leader_notes", "preferred_leader_regions", b"preferred_leader_regions", "read_only", b"read_only", "ready", b"ready", "region", b"region", "requests", b"requests", "revision", b"revision", "role", b"role", "security", b"security", "term", b"term", "unneeded_elections", b"unneeded_elections", "version", b"version", "waiting", b"waiting", "waits_in_progress", b"waits_in_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,7 +83,8 @@ function memberTile(member, shard) {
     not_ready: ["bad", "✕ not ready"],
     down: ["bad", "✕ DOWN"],
   }[member.health] ?? ["unknown", "? unknown"];
-  if (level === "ok" && (member.lag > ENTRIES_WARN || member.warnings.length)) level = "warn";
+  const warnings = [...member.failures, ...member.warnings];
+  if (level === "ok" && (member.lag > ENTRIES_WARN || warnings.length)) level = "warn";
   const lag = member.lag === null ? "lag unknown" : `lag ${count(member.lag, "entry", "entries")}`;
   const facts = [
     member.health === "up" && (leads ? `term ${shard.term}` : lag),
@@ -95,7 +96,7 @@ function memberTile(member, shard) {
     `li.tile.${level}`,
     el("div.name", el("b", member.name), el("b", state)),
     el("small", facts.filter(Boolean).join(" · ")),
-    member.warnings.map((text) => el("small", `▲ ${text}`)),
+    warnings.map((text) => el("small", `▲ ${text}`)),
   );
 }
 
@@ -359,8 +360,6 @@ function drawSummary(level, ...texts) {
 /** Names what needs attention. It has no times, or a screen reader would repeat it each second. */
 function summarise(view) {
   const members = (health) => allMembers(view).filter((member) => member.health === health);
-  const isLost = (shard) => isSharded(view) && shard.health === "down";
-  const others = view.shards.filter((shard) => !isLost(shard)).flatMap((shard) => shard.members);
   // Many members often have the same trouble, such as certificates that end on the same day.
   const troubles = (found, many) => (found.length > 2 ? [`${found.length} ${many}`] : found);
   const places = (level) => view.places.filter((place) => placeLevel(place, view) === level);
@@ -369,14 +368,7 @@ function summarise(view) {
     if (found.length > 2) return [`visibility lags in ${found.length} places`];
     return found.map((p) => `\u2068${p.service}\u2069 lags in ${p.region || "some region"}`);
   };
-  const bad = [
-    ...view.shards.filter(isLost).map((shard) => `shard ${shard.name} is down`),
-    ...others
-      .filter((one) => one.health === "not_ready")
-      .map((one) => `${one.name} is not ready (${one.problem})`),
-    ...others.filter((m) => m.health === "down").map((m) => `${m.name} in ${m.region} is down`),
-    ...lagging("bad"),
-  ];
+  const bad = view.problems;
   const warn = [
     ...members("up").filter((one) => one.lag > ENTRIES_WARN).map((one) => `${one.name} is behind`),
     ...troubles(

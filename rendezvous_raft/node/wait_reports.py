@@ -1,0 +1,63 @@
+"""Reports each wait to the metrics once, as its caller experiences it.
+
+One wait can take several calls. A node without a quorum sends a blocked wait back, and the client
+returns if it finds no better node. An instrumented read also waits in short parts. Only the last
+call counts, or the repetitions would dilute the share of timeouts.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from rendezvous_raft import errors
+from rendezvous_raft.node.calls import WaitAnswer
+from rendezvous_raft.node.conditions import Waiter
+from rendezvous_raft.node.ports import Clock, NodeObserver
+from rendezvous_raft.protocol.limits import is_abandoned
+from rendezvous_raft.types import RequestId, WaitOutcome
+
+RETURN_S = 1.0
+"""A call that arrives this soon after an unfinished wait of its request continues that wait."""
+UNFINISHED_MAX = 4_096
+"""Waits whose start the node remembers. A forgotten wait reports only its last call's duration."""
+
+
+class WaitReports:
+    """Turns the ends of calls into the outcomes and durations of waits."""
+
+    def __init__(self, observer: NodeObserver, clock: Clock) -> None:
+        self._observer = observer
+        self._clock = clock
+        self._unfinished: OrderedDict[RequestId, tuple[float, float]] = OrderedDict()
+        """When each wait began, and when its latest call ended."""
+
+    def add(self, waiter: Waiter, outcome: WaitAnswer | Exception | None) -> None:
+        """Takes a call that has ended. Without an outcome, its caller has cancelled it."""
+        query, now_s, started_s = waiter.query, self._clock.monotonic_s(), waiter.started_s
+        earlier = self._unfinished.pop(query.request_id, None)
+        if earlier is not None and started_s - earlier[1] <= RETURN_S:
+            started_s = min(started_s, earlier[0])
+        if name := _name_of(waiter, outcome, now_s):
+            prevented = (
+                isinstance(outcome, WaitAnswer) and outcome.was_released and outcome.prevented
+            )
+            self._observer.wait_done(
+                name, now_s - started_s, query.scope.region, prevented=prevented
+            )
+        else:
+            self._unfinished[query.request_id] = started_s, now_s
+            if len(self._unfinished) > UNFINISHED_MAX:
+                self._unfinished.popitem(last=False)
+
+
+def _name_of(waiter: Waiter, outcome: WaitAnswer | Exception | None, now_s: float) -> str:
+    """Returns the label of an outcome. Empty if the caller will continue the wait."""
+    query = waiter.query
+    if isinstance(outcome, WaitAnswer):
+        if outcome.outcome is not WaitOutcome.TIMED_OUT:
+            return outcome.outcome.value
+        return "" if query.continues else "timed_out" if query.timeout_s else "polled"
+    if isinstance(outcome, errors.RendezvousError):
+        return "" if "cut_off" in outcome.details else outcome.code
+    gave_up = is_abandoned(waited_s=now_s - waiter.started_s, left_s=waiter.deadline_s - now_s)
+    return errors.DeadlineExceeded.code if gave_up and not query.continues else "cancelled"
