@@ -6,8 +6,9 @@ The bounds are counts. CPU time is recorded, but never judged.
 from __future__ import annotations
 
 import bisect
+import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from chaos.history import Event, Metered, Recovered
@@ -99,7 +100,7 @@ def between(readings: Sequence[Metered], from_s: float, until_s: float) -> Seque
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """The cost before, during or after a fault. Times are in seconds since the start of the run."""
+    """The cost while the same faults are active. Times are in seconds since the start of the run."""
 
     name: str
     from_s: float
@@ -107,20 +108,37 @@ class Phase:
     cost: Cost
 
 
+def _phases(
+    readings: Sequence[Metered], faults: Sequence[tuple[str, float, float]], start_s: float
+) -> Iterator[Phase]:
+    """Divides a run into phases that do not overlap, so that each cost appears once."""
+
+    def name_of(pair: tuple[Metered, Metered]) -> str:
+        begun = [fault for fault in faults if fault[1] < pair[1].at_s]
+        if active := [kind for kind, _, ended_s in begun if ended_s > pair[0].at_s]:
+            return f"during {', '.join(dict.fromkeys(active))}"
+        return f"after {max(begun, key=lambda fault: fault[2])[0]}" if begun else "without a fault"
+
+    for name, group in itertools.groupby(itertools.pairwise(readings), name_of):
+        pairs = list(group)
+        some = [pairs[0][0], *(later for _, later in pairs)]
+        yield Phase(name, some[0].at_s - start_s, some[-1].at_s - start_s, Cost.of(some))
+
+
 class Costs:
     """Judges the costs of a chaos run. `faults` has the kind, start and end of each fault."""
 
     def __init__(
-        self, events: Sequence[Event], faults: Iterable[tuple[str, float, float]], start_s: float
+        self, events: Sequence[Event], faults: Sequence[tuple[str, float, float]], start_s: float
     ) -> None:
         self.violations = Violations()
         self.violated_s: list[float] = []
-        self.phases: list[Phase] = []
         self.busy = 0
-        """Number of phases in which the website had requests."""
+        """Number of judged spans in which the website had requests."""
         self.calls = 0
         """Number of calls that competed with a backlog."""
         readings = [one for one in events if isinstance(one, Metered)]
+        self.phases = list(_phases(readings, faults, start_s))
         spans = [
             span
             for kind, began_s, ended_s in faults
@@ -142,7 +160,6 @@ class Costs:
 
     def _judge(self, name: str, readings: Sequence[Metered], start_s: float) -> None:
         first, last, cost = readings[0], readings[-1], Cost.of(readings)
-        self.phases.append(Phase(name, first.at_s - start_s, last.at_s - start_s, cost))
         self.busy += cost.requests > 0
         for kind, text in cost.excesses():
             self._add(kind, f"{name}, from {first.at_s - start_s:.0f} s: {text}", last)

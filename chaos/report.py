@@ -44,7 +44,7 @@ def figures(series: Series) -> str:
     text = f"{series.calls} calls, {total.per_second:.0f} succeeded per second"
     if total.p50_ms is not None:
         text += f", median {total.p50_ms:.0f} ms, p99 {total.p99_ms:.0f} ms"
-    text += f"; windows without service: {len(outages)}"
+    text += f"; outages: {len(outages)}"
     return text + (
         f", {sum(outages):.1f} s in all, longest {max(outages):.1f} s" if outages else ""
     )
@@ -59,7 +59,7 @@ def page(judged: Judgement, series: Sequence[Series], curves: Mapping[str, list[
     table(
         body,
         "Checks",
-        ("promise", "workload", "judged", "violations"),
+        ("invariant", "workload", "checked", "violations"),
         (
             (
                 (c.promise, c.workload, f"{c.judged} {c.cases}", c.violations),
@@ -74,8 +74,8 @@ def page(judged: Judgement, series: Sequence[Series], curves: Mapping[str, list[
     table(body, "First violations", (), (((text,), True) for text in judged.descriptions))
     table(
         body,
-        "Windows without service",
-        ("calls", "from", "for", "faults"),
+        "Outages",
+        ("calls", "start", "duration", "faults"),
         (
             ((one.name, f"{a:.1f} s", f"{b - a:.1f} s", _faults_between(judged, a, b)), False)
             for one in series
@@ -85,7 +85,7 @@ def page(judged: Judgement, series: Sequence[Series], curves: Mapping[str, list[
     table(
         body,
         "Faults",
-        ("kind", "target", "from", "for", "proof of effect"),
+        ("kind", "target", "start", "duration", "observed effect"),
         (
             (
                 (
@@ -111,8 +111,8 @@ def _draw_timeline(
     add(
         body,
         "p",
-        "Orange: a fault. Hollow: a void fault, whose effect is not proved. Red: a violation. "
-        f"Grey: more than {OUTAGE_S:g} s in which calls were made and none succeeded. "
+        "Orange: a fault. Hollow: a void fault, which had no observed effect. Red: a violation. "
+        f"Grey: an outage, more than {OUTAGE_S:g} s in which calls were made and none succeeded. "
         "Blue: throughput and median. Purple: p99. The load makes no API checks while its readers "
         "wait for a node that is down, because they compare the answers of all nodes.",
     )
@@ -143,7 +143,9 @@ def _draw_costs(
 ) -> None:
     if curves:
         add(body, "h2", "Costs")
-        add(body, "p", "Dashed: the bound. For statements, it applies to the sum of each phase.")
+        add(
+            body, "p", "Dashed: the bound. For statements, it applies to the sum around each fault."
+        )
     for title, levels in curves.items():
         add(body, "h3", title)
         chart = Chart(body, seconds, HEIGHT)
@@ -160,9 +162,15 @@ def _draw_levels(chart: Chart, levels: Sequence[Level]) -> None:
 
 
 def _list_costs(body: Element, judged: Judgement) -> None:
-    heads = ["phase", "from", "to", "calls", "new terms"]
+    heads = ["phase", "from", "to", "calls", "new Raft terms"]
     if any(phase.cost.users for phase in judged.phases):
-        heads += ["requests", "own statements", "on the primary", "connections", "growth"]
+        heads += [
+            "requests",
+            "application's queries",
+            "all queries on the primary",
+            "connections",
+            "memory growth",
+        ]
     rows = []
     for phase in judged.phases:
         cost = phase.cost
@@ -170,7 +178,7 @@ def _list_costs(body: Element, judged: Judgement) -> None:
         counts = cost.calls, cost.terms, cost.requests, cost.own_statements, cost.statements
         cells += [f"{count:.0f}" for count in (*counts, cost.connections)]
         rows.append(([*cells, f"{cost.growth_mb:.0f} MB"][: len(heads)], any(cost.excesses())))
-    table(body, "Costs around each fault", heads, rows)
+    table(body, "Costs by phase", heads, rows)
 
 
 def _shade_faults(chart: Chart, judged: Judgement) -> None:

@@ -21,14 +21,14 @@ from chaos.waits import Answers
 
 FRESH = "no stale read after a granted wait"
 DURABLE = "no acknowledged write lost"
-CLOSED = "no closed branch open again"
-ONCE = "one effect for each id"
-LIVE = "every wait for data that arrived ends"
+CLOSED = "no closed branch reopens"
+ONCE = "retries are idempotent"
+LIVE = "every wait for replicated data ends"
 SERVED = "no web request fails"
-PROGRESS = f"a working majority serves within {LIMIT_S:g} s"
-TRUTH = "readiness, health and alerts tell the truth"
+PROGRESS = f"a healthy quorum serves within {LIMIT_S:g} s"
+TRUTH = "readiness, health and alerts match what callers see"
 KEPT = "no background registration dropped"
-CHEAP = "the primary and the application bear a bounded cost"
+CHEAP = "the overhead on the primary and the application is bounded"
 GENTLE = "a backlog causes no second outage"
 KINDS = {
     FRESH: ("stale read", "false release"),

@@ -289,9 +289,9 @@ OVERVIEW = Dashboard(
         alarm(
             "Failed writes",
             "percentunit",
-            "Error rate of registrations or closes, whichever is higher, in the worst shard. Each"
+            "The highest error rate among registrations, closes and new streams, in any shard. Each"
             ' retry counts as a call. "Failed calls by reason" shows the cause.',
-            f"max({failed_calls('cluster, operation', 'register|close')}) or "
+            f"max({failed_calls('cluster, operation', 'register|close|connect')}) or "
             + ratio(  # for nodes up to 0.6.0
                 f"sum(rate(rendezvous_{WRITES}{FAILED}[RATE]))",
                 f"sum(rate(rendezvous_{WRITES}{{}}[RATE]))",
@@ -301,9 +301,9 @@ OVERVIEW = Dashboard(
         alarm(
             "Other failed calls",
             "percentunit",
-            "The highest error rate among waits, checks, new streams and replicated HTTP requests."
+            "The highest error rate among waits, checks and replicated HTTP requests."
             " Wait timeouts have their own tile.",
-            f"max({failed_calls('cluster, operation', 'wait|check|connect|http')})",
+            f"max({failed_calls('cluster, operation', 'wait|check|http')})",
             red_from=0.01,
         ),
         alarm(

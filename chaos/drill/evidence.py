@@ -126,6 +126,8 @@ class Record:
     """The problems in the console's red banner. None if the cluster has no console."""
     health: Sequence[str] = ()
     """The problems and warnings of `rendezvous check health`."""
+    stalled_s: float = 0.0
+    """How long the drill's own process got no CPU time."""
     aborted: str = ""
 
     def last_calls(self) -> list[Call]:
@@ -143,6 +145,8 @@ class Record:
         """Why the record proves nothing. Empty if it can be judged."""
         if self.aborted:
             return self.aborted
+        if self.stalled_s >= SLICE_S and any(self._broken()):
+            return f"the machine stalled the drill for {self.stalled_s:.0f} s"
         if self.hurts and not self.keeps_failing:
             return "the fault did not make callers fail"
         if self.keeps_failing and not self.faulty:
@@ -156,8 +160,10 @@ class Record:
 
     def violations(self) -> Iterator[tuple[str, str]]:
         """Yields each broken promise with a description."""
-        if self.void:
-            return
+        if not self.void:
+            yield from self._broken()
+
+    def _broken(self) -> Iterator[tuple[str, str]]:
         red = [panel.title for panel in self.panels if panel.is_red]
         if self.keeps_failing:
             yield from ((NOTICED, text) for text in self._unnoticed(red))

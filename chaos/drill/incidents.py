@@ -92,13 +92,13 @@ async def _partition(site: Site, *, with_callers: bool) -> Sequence[str]:
 
 
 async def _cut_replica(site: Site, *, reset: bool) -> Sequence[str]:
-    link = site.replica_links["us-2"]
+    link = site.replica_links[1]
     link.cut(reset=reset)
     return link.address, US_WRITES
 
 
 async def _stall_replication(site: Site) -> Sequence[str]:
-    site.stalled_replicas.add("us-2")
+    site.stalled_regions.add("us")
     return (US_WRITES,)
 
 
@@ -133,15 +133,21 @@ async def _hang_disk(site: Site) -> Sequence[str]:
 async def _grow_state(site: Site, *, breaks: str) -> Sequence[str]:
     client, branches = site.clients["eu"], [BranchSpec("import", monitored=False)] * 200
 
-    async def is_too_large() -> bool:
+    async def grow() -> None:
         with suppress(RendezvousError), client.request():
             await client.register_branches(branches)
+
+    async def is_too_large() -> bool:
+        await grow()
         return bool((await n3.cluster_status()).memory_problem)
+
+    async def keep_growing() -> None:  # the state shrinks a little as requests settle
+        while True:
+            await asyncio.gather(grow(), asyncio.sleep(2))
 
     async with site.operator.connect(site.operator.endpoint_list[2]) as n3:
         await evidence(is_too_large, "the state did not reach the limit", timeout_s=120)
-        for _ in range(5 if breaks in NODES else 0):  # the estimate shrinks as requests settle
-            await is_too_large()
+    site.spawn(keep_growing())
     return (breaks,)
 
 
@@ -293,6 +299,7 @@ _ALL = (
         "one of two replicas in us refuses connections",
         partial(_cut_replica, reset=True),
         ["MonitorEndpointDown"],
+        layout=Layout(has_redis=True),
         hurts=True,
     ),
     Incident(
@@ -300,6 +307,7 @@ _ALL = (
         "one of two replicas in us hangs",
         partial(_cut_replica, reset=False),
         ["MonitorEndpointDown"],
+        layout=Layout(has_redis=True),
         hurts=True,
     ),
     Incident(
@@ -352,6 +360,7 @@ _ALL = (
         "revoked-client",
         "the application's certificate is revoked",
         _revoke_client,
+        ["CallsFailing"],
         hurts=True,
         layout=Layout(tls=True),
     ),

@@ -26,7 +26,8 @@ BEFORE_S = 2 * SCRAPE_S
 HOLD_S = 60 + FOR_S + 5 * SCRAPE_S
 """The slowest critical rules need a minute and their `for`. Timeouts and scrapes take the rest."""
 EXTRA_S = 45
-"""How much longer a fault lasts while an expected alert is missing, as on a slow machine."""
+"""How much longer a fault lasts at most on a slow machine."""
+STALL_S = 1.5
 CLUSTERS_MAX = 8
 """A running cluster needs little CPU time, and about 500 MB of memory."""
 STARTS_MAX = 2
@@ -98,7 +99,7 @@ class Drill:
             (directory / "error.log").write_text(traceback.format_exc(), "utf-8")
         finally:
             for large in (*directory.glob("n?/state"), *directory.glob("replica-*/data")):
-                shutil.rmtree(large)
+                await asyncio.to_thread(shutil.rmtree, large)
         alerts = ", ".join(sorted({alert.name for alert in record.firing})) or "none"
         lines = (f"{incident.name}: {record.verdict}; alerts: {alerts}", *page.complaints(record))
         self._progress("\n    ".join(lines))
@@ -119,13 +120,7 @@ async def _observe(incident: Incident, site: Site, prometheus: Prometheus, recor
     await asyncio.sleep(BEFORE_S)
     record.began_s = time.time() - site.started_s
     record.faulty = await incident.cause(site) if incident.cause else ()
-    await asyncio.sleep(HOLD_S)
-    for _ in range(EXTRA_S):
-        names = {alert.name for alert in record.firing}
-        has_paged = any(alert.is_critical for alert in record.firing)
-        if names >= set(incident.expected) and (has_paged or not incident.hurts):
-            break
-        await asyncio.sleep(1)
+    await _hold(record)
     collecting.cancel()
     record.ended_s, record.calls = time.time() - site.started_s, list(site.calls)
     record.panels = await prometheus.overview(site.started_s, site.started_s + record.ended_s)
@@ -138,6 +133,23 @@ async def _observe(incident: Incident, site: Site, prometheus: Prometheus, recor
     if site.bugs:
         raise site.bugs[0]
     record.aborted = ""
+
+
+async def _hold(record: Record) -> None:
+    """Lets the fault last until the alerts have had time, and this process runs smoothly.
+
+    The callers and the proxies run in this process, so a stall here is a second fault.
+    """
+    began_s = calm_since_s = time.monotonic()
+    while (now_s := time.monotonic()) < began_s + HOLD_S + EXTRA_S:
+        is_due = now_s >= max(began_s + HOLD_S, calm_since_s + 5 * SCRAPE_S)
+        has_paged = not record.hurts or any(alert.is_critical for alert in record.firing)
+        if is_due and has_paged and {alert.name for alert in record.firing} >= {*record.expected}:
+            return
+        await asyncio.sleep(STALL_S / 2)
+        if time.monotonic() - now_s > STALL_S:
+            calm_since_s = time.monotonic()
+            record.stalled_s += calm_since_s - now_s
 
 
 async def _console(site: Site) -> list[str]:

@@ -1,14 +1,15 @@
 """Starts the deployment for one incident: nodes, monitors, a datastore, and callers.
 
 The nodes n1, n2 and n3 run in eu, us and ap. Callers and monitors run in eu and us. The datastore
-is a stand-in: each replica is the Redis-protocol server of `rendezvous dev`, and the callers copy
-their markers to the replicas after a delay.
+is a stand-in: each replica is an SQLite file, to which the callers copy their markers after a delay.
+For network faults, the replicas in us are two of the Redis-protocol servers of `rendezvous dev`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import sqlite3
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -41,7 +42,6 @@ from rendezvous_raft.settings.toml import to_toml
 from rendezvous_raft.tls.identity import ClientRole
 
 REGIONS = ("eu", "us")
-REPLICAS = ("eu-1", "us-1", "us-2")
 SERVICE = "posts"
 REPLICATION_LAG_S = 0.8
 TIMEOUT_S = 5.0
@@ -58,6 +58,7 @@ class Layout:
     limits: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """The limits of each node."""
     tls: bool = False
+    has_redis: bool = False
     has_links: bool = False
     """Whether the traffic between regions passes proxies that can be cut."""
     replicate: Mapping[str, object] | None = None
@@ -79,17 +80,18 @@ class Site:
         self.targets: dict[str, dict[str, str]] = {}
         """The Prometheus labels of each HTTP address."""
         self.clients: dict[str, AsyncClient] = {}
-        self.replica_links: dict[str, DelayLink] = {}
+        self.replica_links: list[DelayLink] = []
         self.region_links: dict[tuple[str, str], DelayLink] = {}
         """The links from the callers and monitors of a region to a node of another region."""
-        self.stalled_replicas: set[str] = set()
+        self.stalled_regions: set[str] = set()
         self.stopped_regions: set[str] = set()
         self.calls: list[Call] = []
         self.started_s = time.time()
         self.bugs: list[BaseException] = []
         """The exceptions of background tasks."""
         self._stack = stack
-        self._replicas: dict[str, Redis] = {}
+        self._servers: list[Redis] = []
+        self._files: dict[str, sqlite3.Connection] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         stack.push_async_callback(self.http.close)
 
@@ -140,9 +142,10 @@ class Site:
     async def replicate(self, branch_id: str) -> None:
         """Stores the marker of a write on the replicas, after the replication lag."""
         await asyncio.sleep(REPLICATION_LAG_S)
-        for name, replica in self._replicas.items():
-            if name not in self.stalled_replicas:
-                await replica.set(f"rendezvous:{branch_id}", int(time.time() * 1000))
+        for region in self._files.keys() - self.stalled_regions:
+            self._files[region].execute("INSERT INTO rendezvous_branches VALUES (?)", (branch_id,))
+        for server in self._servers:
+            await server.set(f"rendezvous:{branch_id}", int(time.time() * 1000))
 
     async def _start_store(self) -> None:
         layout, enter = self.layout, self._stack.enter_async_context
@@ -160,22 +163,39 @@ class Site:
         for node in cluster.nodes:
             self._add(cluster.process(node.name), "node", node.region)
             self._stack.callback(cluster.process(node.name).kill)
-        for name in REPLICAS:
-            store = DevStore((name,), delay_s=0)
-            self._stack.push_async_callback(store.stop)
-            await store.start({})
-            self._replicas[name] = await enter(Redis.from_url(store.urls[name]))
-            self.replica_links[name] = await self._link(store.urls[name])
         for region in REGIONS:
-            endpoints = await self._endpoints(region)
+            endpoints, probe = await self._endpoints(region), await self._start_replicas(region)
             for name in (name for name in layout.monitors if name.startswith(region)):
-                await self._start_monitor(name, region, endpoints)
+                await self._start_monitor(name, region, endpoints, probe)
             files = cluster.tls_files(ClientRole.CLIENT)
             self.clients[region] = await enter(
                 AsyncClient(endpoints, region=region, timeout=TIMEOUT_S, credentials=files)
             )
         for name in layout.monitors:
             await self.processes[name].wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
+
+    async def _start_replicas(self, region: str) -> dict[str, object]:
+        """Creates the replicas of a region. Returns the settings of their probe."""
+        if not (self.layout.has_redis and region == "us"):
+            path = self.directory / f"replica-{region}.sqlite"
+            file = self._files[region] = sqlite3.connect(path, isolation_level=None)
+            self._stack.callback(file.close)
+            file.executescript(
+                "PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL;"
+                " CREATE TABLE rendezvous_branches (branch_id TEXT PRIMARY KEY)"
+            )
+            return {"kind": "embedded", "path": str(path)}
+        for _ in range(2):
+            store = DevStore((region,), delay_s=0)
+            self._stack.push_async_callback(store.stop)
+            await store.start({})
+            url = store.urls[region]
+            self._servers.append(await self._stack.enter_async_context(Redis.from_url(url)))
+            self.replica_links.append(await self._link(url))
+        return {
+            "kind": "redis",
+            "endpoints": [f"redis://{one.address}" for one in self.replica_links],
+        }
 
     async def _start_service(self) -> None:
         settings = {"timers": TIMERS, **(self.layout.replicate or {})}
@@ -210,9 +230,9 @@ class Site:
         link = DelayLink(target_host=LOOPBACK, target_port=port, one_way_s=0)
         return await self._stack.enter_async_context(link)
 
-    async def _start_monitor(self, name: str, region: str, endpoints: Sequence[str]) -> None:
-        links = (link for replica, link in self.replica_links.items() if replica.startswith(region))
-        probe = {"kind": "redis", "endpoints": [f"redis://{link.address}" for link in links]}
+    async def _start_monitor(
+        self, name: str, region: str, endpoints: Sequence[str], probe: object
+    ) -> None:
         watch = {"service": SERVICE, "region": region, "group": self.layout.group, "probe": probe}
         address, path = f"{LOOPBACK}:{free_ports(1)[0]}", self.directory / f"{name}.toml"
         settings: dict[str, object] = {"endpoints": endpoints, "http_address": address}

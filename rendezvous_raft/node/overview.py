@@ -109,6 +109,8 @@ class Overview:
             branch = oldest.get(place)
             lag_s = 0.0 if branch is None else max(1, now_ms - branch.at_ms) / 1000
             lone = self._subscriptions.count_lone_monitors(*place)
+            if place[1] != ALL_REGIONS:  # a client of the original Rendezvous may watch them all
+                lone += self._subscriptions.count_lone_monitors(place[0], ALL_REGIONS)
             found.append(
                 Visibility(
                     *place,

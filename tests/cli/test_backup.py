@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shlex
 import shutil
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from rendezvous_raft.replication.raft.log.files import RealFiles
 
 GOLDEN = Path(__file__).parent.parent / "golden" / "storage-v1"
 SNAPSHOT = GOLDEN / "00000000000000000004-00000000000000000001.snapshot"
+QUOTED = shlex.quote(str(SNAPSHOT))
 
 
 def parts(*pieces: bytes, sha256: str | None = None) -> list[Any]:
@@ -115,7 +117,7 @@ def test_save_explains_that_it_cannot_write(invoke: Invoke, tmp_path: Path) -> N
 
 def test_restore_refuses_a_directory_with_data(invoke: Invoke, directory: Path) -> None:
     before = files_in(directory)
-    outcome = invoke(command(directory, f"snapshot restore {SNAPSHOT}"))
+    outcome = invoke(command(directory, f"snapshot restore {QUOTED}"))
     assert outcome.exit_code == ExitCode.USAGE
     assert "contains the data of a node" in outcome.stderr
     assert files_in(directory).items() >= before.items()
@@ -142,7 +144,7 @@ def test_a_damaged_backup_is_refused(invoke: Invoke, directory: Path, damage: st
 
 def test_restore_lists_the_members_of_the_settings(invoke: Invoke, directory: Path) -> None:
     shutil.rmtree(directory)
-    outcome = invoke(command(directory, f"snapshot restore {SNAPSHOT} -o json"))
+    outcome = invoke(command(directory, f"snapshot restore {QUOTED} -o json"))
     assert outcome.exit_code == ExitCode.OK, outcome.stderr
     assert json.loads(outcome.stdout)["requests"] == 2
     assert "start n1, the only member with a vote" in outcome.stderr
@@ -155,7 +157,7 @@ def test_restore_lists_the_members_of_the_settings(invoke: Invoke, directory: Pa
 
 def test_recover_asks_first(invoke: Invoke, directory: Path) -> None:
     shutil.rmtree(directory)
-    invoke(command(directory, f"snapshot restore {SNAPSHOT}"))  # a directory with three members
+    invoke(command(directory, f"snapshot restore {QUOTED}"))  # a directory with three members
     before = files_in(directory)
     outcome = invoke(command(directory, "cluster recover"))  # nobody answers
     assert outcome.exit_code == ExitCode.FAILED
@@ -188,7 +190,7 @@ def test_a_subdirectory_of_the_operator_stays(invoke: Invoke, directory: Path, l
     if restores:
         shutil.rmtree(directory)
     shutil.copytree(GOLDEN, directory / "old")
-    outcome = invoke(command(directory, f"{line} {SNAPSHOT if restores else '--yes'}"))
+    outcome = invoke(command(directory, f"{line} {QUOTED if restores else '--yes'}"))
     assert outcome.exit_code == ExitCode.OK, outcome.stderr
     assert files_in(directory / "old") == files_in(GOLDEN)
 

@@ -151,11 +151,13 @@ def _problems(
     if is_sharded and summary["health"] == "down":
         yield f"shard {shard.name} is down"
         return
-    for one in summary["members"]:
+    for node, one in zip(shard.nodes, summary["members"], strict=True):
         if one["health"] == "not_ready":
             yield f"{one['name']} is not ready ({one['problem']})"
         elif one["health"] == "down":
             yield f"{one['name']} in {one['region']} is down"
+        elif isinstance(node.error, errors.Unavailable):
+            yield f"{node.name} does not answer on its gRPC port"
     # Older versions report neither memory nor calls. The sizes after the colon keep changing.
     memory = (view.get("memory_problem", "").partition(":")[0] for view in shard.views)
     yield from filter(None, dict.fromkeys(memory))
