@@ -189,7 +189,7 @@ class _Replay:
         self.reads = Reads(events, failovers, run.wall_s - run.at_s)
         self.pages = Reads(events, [], run.wall_s - run.at_s, of_website=True)
         self.canary = Availability(events, run.wall_s - run.at_s)
-        named = ((fault.kind, *span) for span, fault in zip(spans, faults, strict=True))
+        named = [(fault.kind, *span) for span, fault in zip(spans, faults, strict=True)]
         self.costs = costs.Costs(events, named, run.at_s)
         checkers = self.ledger, self.reads, self.pages, self.canary, self.costs
         self.found = [one.violations for one in checkers]

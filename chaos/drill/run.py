@@ -156,6 +156,6 @@ async def _console(site: Site) -> list[str]:
     """Returns the red banner of the first console that answers."""
     for node in site.cluster.nodes:
         with suppress(aiohttp.ClientConnectionError):
-            async with site.http.get(f"http://{node.http_address}/console/overview") as answer:
-                return list((await answer.json()).get("problems", ()))
+            async with site.http.get(f"http://{node.http_address}/console/cluster") as answer:
+                return list((await answer.json())["problems"])
     return ["no node answers"]
