@@ -100,7 +100,7 @@ def between(readings: Sequence[Metered], from_s: float, until_s: float) -> Seque
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """The cost while the same faults are active. Times are in seconds since the start of the run."""
+    """The cost while the same faults are active. Times count from the start of the run."""
 
     name: str
     from_s: float

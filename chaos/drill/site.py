@@ -1,7 +1,7 @@
 """Starts the deployment for one incident: nodes, monitors, a datastore, and callers.
 
 The nodes n1, n2 and n3 run in eu, us and ap. Callers and monitors run in eu and us. The datastore
-is a stand-in: each replica is an SQLite file, to which the callers copy their markers after a delay.
+is a stand-in: each replica is an SQLite file, to which callers copy their markers after a delay.
 For network faults, the replicas in us are two of the Redis-protocol servers of `rendezvous dev`.
 """
 

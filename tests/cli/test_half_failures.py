@@ -97,3 +97,13 @@ def test_a_recovered_shard_is_unhealthy_until_the_map_has_its_identity(invoke, m
     monkeypatch.setattr(FakeClient, "shard_map", shard_map)
     outcome = invoke("check health -o json")
     assert (outcome.exit_code, f"shard add home {N1}" in outcome.stdout) == (1, True)
+
+
+def test_failing_calls_and_lags_that_all_members_see_are_warnings(invoke, cluster):
+    both = ("orders has no monitor", "posts has no monitor")
+    cluster.statuses[N1] = status("n1", lag_warnings=both, call_warnings=("waits fail",))
+    cluster.statuses[N2] = status("n2", lag_warnings=both)
+    cluster.statuses[N3] = status("n3", lag_warnings=both[:1])
+    outcome = invoke("check health -o json")
+    assert json.loads(outcome.stdout)["warnings"] == ["n1: waits fail", "orders has no monitor"]
+    assert (outcome.exit_code, invoke("check health --strict").exit_code) == (0, 1)

@@ -329,5 +329,9 @@ def test_pending_branches_are_shown_oldest_first() -> None:
         statistics = bench.monitor.statistics()
         assert (statistics.pending, statistics.closing) == (2, 1)
         assert statistics.oldest_pending_s == pytest.approx(2.5)
+        bench.probe.visible.add(BranchId("b1"))
+        await advance(1.0)
+        statistics = bench.monitor.statistics()  # a slow close is no fault of the datastore
+        assert (statistics.pending, statistics.oldest_pending_s) == (2, 0)
 
     scenario(story)

@@ -164,3 +164,18 @@ async def test_viewers_of_requests_get_a_small_share_and_a_short_queue() -> None
     assert ends.count(None) == 1 + pacing.WAITING_MAX
     assert {type(end) for end in ends if end} == {errors.Overloaded}
     assert 0.01 * pacing.WAITING_MAX / (now_s() - begun_s) == pytest.approx(0.05, abs=0.001)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "problems"),
+    [
+        ([view_of("n1", lag_s=59)], []),
+        ([view_of("n1", lag_s=61)], ["\u2068posts\u2069 lags in eu by more than 60 s"]),
+        ([view_of("n1", lag_s=61, not_ready=["no leader"])], ["n1 is not ready (no leader)"]),
+        ([view_of("n1", lag_s=61, now_ms=61_000), view_of("n2")], []),
+        ([view_of(name, memory_problem=f"full: {name}") for name in ("n1", "n2")], ["full"]),
+        ([view_of("n1"), view_of("n2", failing_calls=["waits fail"])], ["n2: waits fail"]),
+    ],
+)
+def test_the_banner_names_only_what_is_at_fault(nodes, problems) -> None:
+    assert merged(nodes)["problems"] == problems

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
@@ -190,3 +191,35 @@ async def test_silent_callers_keep_no_health_check_out(
 async def test_the_status_shows_how_many_descriptors_are_left(http: aiohttp.ClientSession) -> None:
     found = json.loads((await get(http, "/statusz"))[1])["descriptors"]
     assert 0 < found["open"] < found["max"] - found["reserved"]
+
+
+@pytest.mark.parametrize("is_item", [False, True])
+@pytest.mark.parametrize(
+    ("error", "outcomes"),
+    [
+        (errors.Overloaded("", details={"limit": "state_bytes_max"}), ["state_bytes_max"]),
+        (errors.LimitExceeded("", details={"limit": "requests_open_max"}), ["requests_open_max"]),
+        (errors.NoLeader(""), ["no_leader"]),
+        (errors.LimitExceeded("", details={"limit": "branches_per_request_max"}), []),
+        (errors.RequestExpired(""), []),
+        (errors.Draining(""), []),
+    ],
+)
+async def test_a_refusal_is_a_failure_and_a_mistake_is_not(front, http, error, outcomes, is_item):
+    front.node.answers["register_request"] = error
+    request = pb.RegisterRequestRequest(request_id="r")
+    if is_item:
+        batch = pb.ExecuteRequest(items=[pb.ExecuteItem(sequence=1, register_request=request)])
+        assert [one async for one in front.stub.Execute(iter([batch]))]
+    else:
+        await failure_of(front.stub.RegisterRequest(request))
+    _, text = await get(http, "/metrics")
+    assert re.findall(r'_calls_total{operation="register",outcome="(\w+)"} 1', text) == outcomes
+
+
+async def test_a_small_member_reports_its_own_limit(front, http):
+    front.node.limits = replace(front.node.limits, state_bytes_max=100)
+    front.node.node_statistics = replace(front.node.node_statistics, state_bytes=407)
+    _, text = await get(http, "/metrics")
+    assert "rendezvous_state_bytes_max 100.0\n" in text
+    assert "rendezvous_member_too_small 1.0\n" in text

@@ -11,6 +11,7 @@ import pytest
 
 from chaos import check, timeline, verdict
 from chaos import history as h
+from chaos.costs import Costs
 from chaos.history import History, Outcome, SeenBranch
 from chaos.ledger import Ledger
 from chaos.verdict import CHEAP, CLOSED, DURABLE, FRESH, GENTLE, LIVE, ONCE, SERVED
@@ -361,3 +362,11 @@ def test_text_of_the_run_stays_text_in_the_page(tmp_path):
 def test_only_a_client_with_a_choice_of_nodes_shows_an_outage(nodes, outages):
     failed = replace(GOOD["wait"], nodes=nodes, called_s=1, deadline_s=None, nothing_open=None)
     assert [span for one in timeline.measure([failed], 0, 10) for span in one.outages] == outages
+
+
+def test_an_election_is_charged_only_to_the_fault_during_which_it_happened():
+    readings = [h.Metered(at_s=at, term=1 + (at > 12), calls=at) for at in range(0, 31, 2)]
+    faults = [("kill-follower", 5, 7), ("kill-leader", 11, 15), ("kill-follower", 19, 21)]
+    phases = Costs(readings, faults, 0).phases
+    assert [one.name for one in phases if one.cost.terms] == ["during kill-leader"]
+    assert sum(one.cost.calls for one in phases) == 30

@@ -111,6 +111,22 @@ def oldest(seconds: int) -> Series:
     }
 
 
+def calls(operation: str, **per_minute: int) -> Series:
+    """Returns the calls at the API of n1."""
+    return by_outcome("rendezvous_calls_total", f'node="n1", operation="{operation}"', **per_minute)
+
+
+def lagging(service: str, *, monitors: int) -> Series:
+    """Returns a service whose oldest branch in eu has been open for 9 s."""
+    labels = f'{{node="n1", service="{service}", region="eu"}}'
+    return {
+        f"rendezvous_oldest_open_branch_seconds{labels}": "9x60",
+        f"rendezvous_monitors{labels}": f"{monitors}x60",
+    }
+
+
+FULL = 'rendezvous_limits_exceeded_total{node="n1", limit="state_bytes_max"}'
+UNPROTECTED = 'rendezvous_reads_without_evidence_total{job="shop", reason="%s"}'
 WAL, SNAPSHOT = "rendezvous_wal_size_bytes", "rendezvous_raft_snapshot_size_bytes"
 PROPOSALS, WAITS = "rendezvous_raft_proposals_total", "rendezvous_wait_duration_seconds_count"
 RESYNCS = 'rendezvous_subscription_resyncs_total{node="n1", reason="overflow"}'
@@ -142,6 +158,17 @@ CASES: dict[str, tuple[Series, Series]] = {
     "HighLeaderChanges": (
         nodes("rendezvous_raft_leader_changes_total", "0+1x60"),
         nodes("rendezvous_raft_leader_changes_total", "0x30 2x30"),
+    ),
+    "StateFull": ({FULL: "0+9x60"}, {FULL: "0x56 9x3"}),
+    "CallsFailing": (calls("wait", ok=90, waiters_max=2), calls("wait", ok=900, waiters_max=2)),
+    "MemberTooSmall": (
+        nodes("rendezvous_member_too_small", "1x60"),
+        nodes("rendezvous_member_too_small", "1x50 0x10"),
+    ),
+    "CertificateExpired": (nodes(EXPIRY, "3000x60"), nodes(EXPIRY, "4000x60")),
+    "ReadsUnprotected": (
+        {UNPROTECTED % "unavailable": "0+1x60"},
+        {UNPROTECTED % "script": "0+9x60", UNPROTECTED % "timeout": "0x50 1x10"},
     ),
     "DigestMismatch": (digests(revision=7), digests(revision=8)),
     "ProposalsFailing": (
@@ -249,7 +276,40 @@ GROUP = 'rendezvous_subscription_group_members{node="n1", service="posts", regio
 ONE_LINK_DOWN = peers(n2=1, n3=0) | {
     'rendezvous_raft_peer_connected{node="n2", instance="n2", peer="n3"}': "1x60"
 }
+CURRENT = up("node", "1x60") | nodes("rendezvous_member_too_small", "0x60")
+"""A node that is newer than 0.6.0."""
 SITUATIONS: dict[str, tuple[Series, set[str]]] = {
+    "only jobs are open": (CURRENT | open_branches(subscribers=0), set()),
+    "one of two services has no monitor": (
+        CURRENT | lagging("posts", monitors=1) | lagging("orders", monitors=0),
+        {"MonitorMissing"},
+    ),
+    "the monitor uses an older node": (
+        CURRENT | lagging("posts", monitors=0) | open_branches(subscribers=1),
+        set(),
+    ),
+    "the monitor waits for its datastore": (
+        CURRENT | lagging("posts", monitors=0) | {ENDPOINT: "0x60"},
+        {"MonitorEndpointDown"},
+    ),
+    "without a quorum, neither the monitor nor the survivor is at fault": (
+        CURRENT
+        | lagging("posts", monitors=0)
+        | calls("register", no_leader=9)
+        | nodes("rendezvous_raft_cut_off", "1x60")
+        | nodes("rendezvous_raft_has_leader", "0x60"),
+        {"NoLeader"},
+    ),
+    "many closes hide no failed registration": (
+        CURRENT | calls("register", permission=1) | calls("close", ok=9000),
+        {"ProposalsFailing"},
+    ),
+    "a busy region hides no timeout in another one": (
+        CURRENT
+        | by_outcome("rendezvous_waits_total", 'node="n1", region="eu"', ok=9000)
+        | by_outcome("rendezvous_waits_total", 'node="n1", region="us"', timed_out=1),
+        {"WaitTimeoutsHigh"},
+    ),
     "all nodes are gone": (up("node", GONE, GONE), {"NoNodeAnswers"}),
     "no node was ever found": ({}, {"NoNodeAnswers"}),
     "a node was removed": (up("node", "1x60", GONE), set()),
@@ -428,7 +488,7 @@ def test_every_alert_has_a_section_with_its_severity() -> None:
         assert rule["annotations"]["runbook_url"] == f"docs/alerts.md#{rule['alert'].lower()}"
 
 
-@pytest.mark.parametrize("name", ["prometheus.yml", "prometheus.static.yml"])
+@pytest.mark.parametrize("name", ["prometheus.yml", "prometheus.static.yml", "prometheus.dev.yml"])
 @pytest.mark.slow
 def test_prometheus_accepts_the_configuration(name: str) -> None:
     run_promtool("check", "config", PROMETHEUS / name)

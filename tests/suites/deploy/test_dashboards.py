@@ -20,12 +20,17 @@ DATA_TIMEOUT_S = 60.0
 NEED_A_FAULT = {
     "Alerts that fire": "no alert fires in a healthy cluster",
     "Failed writes by reason": "no write fails",
+    "Failed calls by reason": "no call fails",
     "Refused calls": "no call is refused",
     "Subscriptions that broke": "no subscription breaks",
     "Calls rejected because of a limit": "no limit is reached",
 }
 """Panels that are empty while everything works, and why."""
-EVENTS = {"rendezvous_monitor_resubscribes_total", "rendezvous_limits_exceeded_total"}
+EVENTS = {
+    "rendezvous_monitor_resubscribes_total",
+    "rendezvous_limits_exceeded_total",
+    "rendezvous_reads_without_evidence_total",
+}
 """Metrics that do not exist before their first event."""
 
 

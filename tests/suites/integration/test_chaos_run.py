@@ -137,7 +137,7 @@ def test_the_list_has_every_scenario_and_fault() -> None:
     listed = {line.split()[0] for line in text.stdout.splitlines() if line.startswith("  ")}
     scenarios = map(scenario.load, scenario.names())
     faults = {fault.name for one in scenarios for fault in one.faults_of(one.new_workloads())}
-    assert listed == faults | set(scenario.names())
+    assert listed == faults | {*scenario.names(), *scenario.load("drill").incident_names()}
     assert faults > set(BY_NAME)
     readme = (harness.ROOT / "chaos/README.md").read_text()
     assert not [name for name in listed if f"`{name}`" not in readme]
