@@ -273,6 +273,7 @@ class NodeMetrics:
         self._services = LabelCap(names_max)
         self._regions = LabelCap(names_max)
         self._gauges = NodeGauges(registry, services=self._services, regions=self._regions)
+        self._lags = _ServiceGauges(registry, services=self._services, regions=self._regions)
         self._faults = _FaultMetrics(registry)
         self._proposals = ByLabel(
             registry.counter("raft_proposals", "Proposals by outcome.", ["outcome"])
@@ -332,6 +333,9 @@ class NodeMetrics:
         self._digest = registry.gauge(
             "digest_value", "The first 48 bits of that digest. Equal on all nodes at one revision."
         )
+        self._start_at_zero()
+
+    def _start_at_zero(self) -> None:
         # Prometheus does not see the first event of a series that begins with it.
         for outcome in _PROPOSAL_OUTCOMES:
             self._proposals[outcome].inc(0)
@@ -393,7 +397,7 @@ class NodeMetrics:
         self._gauges.refresh_engine(status)
         self._faults.refresh(status)
         self._gauges.refresh_node(statistics, own_bytes_max)
-        self._gauges.refresh_services(places)
+        self._lags.refresh(places)
 
 
 class Totals:
@@ -460,18 +464,6 @@ class NodeGauges:
             "member_too_small",
             "1 if the state exceeds this member's limit, which is below the cluster's.",
         )
-        self._oldest = gauge(
-            "oldest_open_branch_seconds",
-            "Age of the oldest monitored branch that is open, 0 if there is none.",
-            ["service", "region"],
-        )
-        self._monitors = Totals(
-            gauge(
-                "monitors",
-                "Subscribed monitors: those on this node, and group members on all nodes.",
-                ["service", "region"],
-            )
-        )
         self._open = Totals(
             gauge("branches_open", "Branches that are open in a region.", ["region"])
         )
@@ -514,23 +506,6 @@ class NodeGauges:
             if member.name != status.name:
                 self._peers.labels(member.name).set(member.name in heard)
 
-    def refresh_services(self, places: Sequence[Visibility]) -> None:
-        """Updates the gauges about the lag and the monitors of each service."""
-        lags_s: dict[tuple[str, str], float] = {}
-        monitors = []
-        for one in places:
-            labels = (
-                self._services.label(one.service),
-                self._regions.label(one.region) or ANY_REGION,
-            )
-            monitors.append((labels, one.monitors))
-            if one.lag_s is not None:
-                lags_s[labels] = max(one.lag_s, lags_s.get(labels, 0))
-        self._monitors.show(monitors)
-        self._oldest.clear()
-        for labels, lag_s in lags_s.items():
-            self._oldest.labels(*labels).set(lag_s)
-
     def refresh_node(self, statistics: NodeStatistics, own_bytes_max: float) -> None:
         """Updates the gauges about requests, waits and subscriptions."""
         self._in_flight.set(statistics.proposals_in_flight)
@@ -554,6 +529,41 @@ class NodeGauges:
             ((self._services.label(service), self._regions.label(region)), count)
             for (service, region, _group), count in statistics.group_members.items()
         )
+
+
+class _ServiceGauges:
+    """The lag and the monitors of each service in each region."""
+
+    def __init__(self, registry: MetricsRegistry, *, services: LabelCap, regions: LabelCap) -> None:
+        self._services, self._regions, gauge = services, regions, registry.gauge
+        self._oldest = gauge(
+            "oldest_open_branch_seconds",
+            "Age of the oldest monitored branch that is open, 0 if there is none.",
+            ["service", "region"],
+        )
+        self._monitors = Totals(
+            gauge(
+                "monitors",
+                "Subscribed monitors: those on this node, and group members on all nodes.",
+                ["service", "region"],
+            )
+        )
+
+    def refresh(self, places: Sequence[Visibility]) -> None:
+        lags_s: dict[tuple[str, str], float] = {}
+        monitors = []
+        for one in places:
+            labels = (
+                self._services.label(one.service),
+                self._regions.label(one.region) or ANY_REGION,
+            )
+            monitors.append((labels, one.monitors))
+            if one.lag_s is not None:
+                lags_s[labels] = max(one.lag_s, lags_s.get(labels, 0))
+        self._monitors.show(monitors)
+        self._oldest.clear()
+        for labels, lag_s in lags_s.items():
+            self._oldest.labels(*labels).set(lag_s)
 
 
 class _FaultMetrics:

@@ -79,7 +79,7 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down or partitioned.
+          summary: Node {{ $labels.node }} of {{ $labels.cluster }} is down, partitioned or stalled.
           runbook_url: docs/alerts.md#rendezvousmembersdown
 
       # One change counts twice: a node loses its leader, and then learns of a new one.
@@ -509,7 +509,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: |-
+          summary: >-
             A write of {{ $labels.service }} is still not visible in {{ $labels.region }} after
             {{ $value | humanizeDuration }}. Waits for it time out.
           runbook_url: docs/alerts.md#rendezvousoldestpendinghigh
