@@ -487,7 +487,7 @@ class Host:
             self._env.judge.read_begins(self.record, read_id)
             return bool(request_read(read_id))
 
-        raft.request_read = report_and_request
+        raft.request_read = report_and_request  # tidy: allow raft-state: only observes the calls
 
     def _check_version(self, machine: StateMachine, batch: Sequence[Applied] = ()) -> None:
         if known := self.old_version:
