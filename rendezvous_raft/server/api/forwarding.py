@@ -8,6 +8,7 @@ process.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
 from rendezvous_raft.client.relay import MAP_KEY, IdFactory, Relay
-from rendezvous_raft.errors import Draining, InvalidArgument, Unavailable
+from rendezvous_raft.errors import Draining, InvalidArgument, Overloaded, Unavailable
+from rendezvous_raft.node.admission import CALL_BYTES
 from rendezvous_raft.protocol.shard_map import HOME
 from rendezvous_raft.server.api.authorization import CALLER_KEY
 from rendezvous_raft.server.api.fields import check_batch
@@ -41,6 +43,8 @@ SINGLE_ENCODING_AGENTS = ("grpc-node", "tonic/")
 an unexpected wire type, so they cannot read an event in two encodings."""
 MAP_TIMEOUT_S = 2.0
 """How long a node waits for the map of the home shard, or for the uses of branch ids."""
+FORWARDED_WAIT_BYTES = 12_000
+"""The estimated memory of a forwarded wait, with its task and its call to the node."""
 
 _ids = IdFactory()
 
@@ -55,6 +59,7 @@ class Forwarder:
         drain: ends the calls that block.
         count: counts a call to the shard with this name.
         metadata: is sent with all calls.
+        wait_bytes_max: the memory for the waits in progress.
     """
 
     def __init__(
@@ -66,6 +71,7 @@ class Forwarder:
         drain: DrainSignal,
         count: Callable[[str], None],
         metadata: tuple[tuple[str, str], ...] = (),
+        wait_bytes_max: float = math.inf,
     ) -> None:
         self.router = router
         self._count = count
@@ -73,6 +79,7 @@ class Forwarder:
         self._credentials = credentials
         self._caller_of = caller_of
         self._drain = drain
+        self._wait_bytes_left = wait_bytes_max
         self._relays: OrderedDict[bytes, Relay] = OrderedDict()
         self._latest: tuple[Context, Relay] | None = None
         """Spares the items of an `Execute` stream the look-up."""
@@ -88,7 +95,7 @@ class Forwarder:
         send = partial(
             relay.send, name, request, shard, timeout_s=timeout_s, may_delay=call.may_delay
         )
-        return await (self._until_drained(send) if name == "WaitRequest" else send())
+        return await (self._wait(send, call) if name == "WaitRequest" else send())
 
     async def stream(self, name: str, request: Any, call: Call, shard: str | None = None) -> None:
         """Sends the messages of a node to the caller, until one of the two ends the stream."""
@@ -131,6 +138,21 @@ class Forwarder:
         self._relays.move_to_end(caller)
         self._latest = (context, relay)
         return relay
+
+    async def _wait(self, send: Callable[[], Awaitable[Any]], call: Call) -> Any:
+        """Forwards a wait if this process has the memory for it. The node may have much more."""
+        size_bytes = FORWARDED_WAIT_BYTES + CALL_BYTES * (call.sequence is None)
+        if size_bytes > self._wait_bytes_left:
+            raise Overloaded(
+                "the forwarded waits fill the memory that this process has for them; nothing was"
+                " changed. Retry later. Check that the monitors are running, or add memory",
+                details={"limit": "waiters_max"},
+            )
+        self._wait_bytes_left -= size_bytes
+        try:
+            return await self._until_drained(send)
+        finally:
+            self._wait_bytes_left += size_bytes
 
     async def _until_drained(self, read: Callable[[], Awaitable[Any]]) -> Any:
         """Ends a read when this process shuts down, so that its caller asks another one."""

@@ -60,6 +60,7 @@ class Routing:
         node: the node.
         credentials: the TLS files with which it calls other shards.
         caller_of: see `Forwarder`.
+        wait_bytes_max: see `Forwarder`.
         drain: ends the forwarded calls that block.
         forwarded: counts a call to the shard with this name.
     """
@@ -72,6 +73,7 @@ class Routing:
         caller_of: Callable[[Context], bytes],
         drain: DrainSignal,
         forwarded: Callable[[str], None],
+        wait_bytes_max: float,
     ) -> None:
         self.shards = node.shards
         self._region = node.region
@@ -79,7 +81,12 @@ class Routing:
             node, names=self._names, others=self._others, close_at=self._close_at
         )
         self._new_forwarder = partial(
-            Forwarder, credentials=credentials, caller_of=caller_of, drain=drain, count=forwarded
+            Forwarder,
+            credentials=credentials,
+            caller_of=caller_of,
+            drain=drain,
+            count=forwarded,
+            wait_bytes_max=wait_bytes_max,
         )
         self._forwarder: Forwarder | None = None
         self._local: dict[str, Rpc] = {}

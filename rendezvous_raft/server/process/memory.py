@@ -15,6 +15,8 @@ STATE_SHARE = 0.4
 two states. The rest is for the log, the calls in progress and the gaps between objects."""
 WAITS_SHARE = 0.25
 """The part of the free memory that waits in progress may take."""
+GATEWAY_WAITS_SHARE = 0.7
+"""The same for a gateway, which holds no state."""
 
 ADDRESSES_RESERVED = 256 * 1024 * 1024
 """Bytes of address space for threads that start later. They reserve much more than they use."""
@@ -34,7 +36,7 @@ def room_for_waits(config: NodeConfig) -> float:
     """Returns how many bytes the waits may take. Infinite if the settings name `waiters_max`."""
     if "waiters_max" in config.limits:
         return math.inf
-    return room_for_state() * WAITS_SHARE / STATE_SHARE
+    return free_bytes() * WAITS_SHARE
 
 
 def room_for_state(root: Path = Path("/")) -> int:
@@ -50,13 +52,7 @@ def room_for_state(root: Path = Path("/")) -> int:
     Raises:
         OSError: a node cannot work with so little memory.
     """
-    pages = _text_of(root / "proc/self/statm").split() or ["0", "0"]  # only Linux has the file
-    addresses, resident = (int(count) * os.sysconf("SC_PAGE_SIZE") for count in pages[:2])
-    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    left = min([physical, *_control_group_limits(root)]) - resident
-    address_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
-    if address_limit != resource.RLIM_INFINITY:
-        left = min(left, address_limit - addresses - ADDRESSES_RESERVED)
+    left = free_bytes(root)
     if left < LEFT_MIN:
         raise OSError(
             f"memory: {max(left, 0) >> 20} MB are left for data, and a node needs"
@@ -64,6 +60,18 @@ def room_for_state(root: Path = Path("/")) -> int:
             " `ulimit -v`"
         )
     return int(left * STATE_SHARE)
+
+
+def free_bytes(root: Path = Path("/")) -> int:
+    """Returns how much more memory this process may use. See `room_for_state`."""
+    pages = _text_of(root / "proc/self/statm").split() or ["0", "0"]  # only Linux has the file
+    addresses, resident = (int(count) * os.sysconf("SC_PAGE_SIZE") for count in pages[:2])
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    left = min([physical, *_control_group_limits(root)]) - resident
+    address_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if address_limit != resource.RLIM_INFINITY:
+        left = min(left, address_limit - addresses - ADDRESSES_RESERVED)
+    return left
 
 
 def _control_group_limits(root: Path) -> Iterator[int]:

@@ -186,3 +186,13 @@ async def test_sigterm_ends_waits_and_lets_writes_finish(world):
 def test_wrong_settings_are_named(settings, problem):
     with pytest.raises(ConfigError, match=problem):
         GatewayConfig.load(None, {"endpoints": "127.0.0.1:7600", **settings})
+
+
+async def test_a_gateway_refuses_waits_beyond_its_memory(world, monkeypatch):
+    monkeypatch.setattr("rendezvous_raft.server.gateway.process.free_bytes", lambda: 80_000)
+    stub = world.stub(await world.gateway(await world.node()))
+    branch = await stub.RegisterBranch(registration())
+    wait = pb.WaitRequestRequest(request_id=branch.request_id, timeout={"seconds": 1})
+    for _ in range(2):
+        codes = await asyncio.gather(*(stub.WaitRequest(wait).code() for _ in range(2)))
+        assert sorted(code.name for code in codes) == ["OK", "RESOURCE_EXHAUSTED"]
