@@ -86,7 +86,7 @@ class StateChecks:
                     self._task.add_done_callback(lambda _task: capture.close())
             case Verdict(checked, digest, has_majority):
                 own = raft.state_report
-                if own.get("checked") == checked and own["digest"] not in (0, digest):
+                if own and own["checked"] == checked and own["digest"] not in (0, digest):
                     others = (
                         "a majority of the voters"
                         if has_majority
@@ -127,7 +127,7 @@ class StateChecks:
             return
         if self._asked is not None and self._asked[0] == raft.term:
             own = raft.state_report
-            if own.get("checked") == self._asked[1] and own["digest"]:
+            if own and own["checked"] == self._asked[1] and own["digest"]:
                 self._judge(self._asked[1], own["digest"])
         elif raft.clock() >= self._due_s and raft.peers and raft.has_committed_in_term:
             self._ask(is_repeated=False)

@@ -123,8 +123,8 @@ def encode_greeting(
         "absent": greeting.absent,
         "proposal": greeting.proposal,
     }
-    if other := cluster.get("machine"):
-        message["machine"] = other
+    if machine != METADATA_STORE:
+        message["machine"] = cluster["machine"]
     if greeting.expiry:
         message["expiry"] = greeting.expiry
     if greeting.protection:
@@ -224,7 +224,7 @@ def _with_newer_fields(greeting: Greeting, message: wire.IdentityFields) -> Gree
         raise FrameError(f"the greeting contains the epochs {epoch!r} and {heard!r}")
     for number in (*epoch, *heard):
         _check_field("epoch", number, int)
-    expiry = message.get("expiry", [])
+    expiry: Sequence[int] = message.get("expiry", [])
     for number in expiry:
         _check_field("expiry", number, int)
     return Greeting(
