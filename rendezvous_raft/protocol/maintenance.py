@@ -25,7 +25,7 @@ SLICE_S_MIN = 0.001
 SLICE_S_MAX = 0.010
 """The CPU time of a slice. A call that arrives during a slice waits for the rest of it."""
 CALLERS_FACTOR = 3
-"""Maintenance continues once callers have used this multiple of the last slice's CPU time."""
+"""Maintenance continues once callers have had the loop for this multiple of the last slice."""
 IDLE_CPU_S = REST_S / 4
 """The loop counts as idle if it uses less CPU time than this in `REST_S`."""
 IDLE_GROWTH = 1.25
@@ -86,7 +86,8 @@ class Pacer:
         now_s = self._cpu_s()
         is_idle = now_s - since_s < IDLE_CPU_S
         if not is_idle:
-            callers_s += now_s - since_s
+            # On a slow machine, the timer alone can look like a caller. The pause must still end.
+            callers_s += max(now_s - since_s, REST_S)
             if callers_s < CALLERS_FACTOR * max(self._used_s, SLICE_S_MIN):
                 self._loop.call_later(REST_S, self._check_loop, callback, now_s, callers_s)
                 return

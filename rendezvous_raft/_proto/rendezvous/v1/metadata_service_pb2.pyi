@@ -1772,8 +1772,8 @@ class SubscribeRequest(_message.Message):
     newest_first: _builtins.bool
     """Lists the open branches newest first, and sends new branches and closes between the parts of
     that list. Set it in a monitor, so that new writes do not wait behind a backlog. Events before
-    SYNCED are then not in the order of their revisions, so do not resume from one of them. Nodes of
-    release 0.6.0 and older ignore this field.
+    SYNCED are then not in the order of their revisions, so do not resume from one of them. Nodes
+    of release 0.6.0 and older ignore this field.
     """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
