@@ -1,4 +1,4 @@
-"""Resets what a module remembers, and runs code after a fork. Neither needs a private name."""
+"""Changes the state of a module, and runs code after a fork, without using private names."""
 
 from __future__ import annotations
 
@@ -12,6 +12,23 @@ def forget(module, *kinds):
     for name, value in vars(module).items():
         if type(value) in kinds and name.islower() and not name.startswith("__"):
             value.clear()
+
+
+def forget_warnings(module):
+    """Empties the bounded function caches with which a module logs each warning only once."""
+    for value in vars(module).values():
+        if hasattr(value, "cache_info") and value.cache_info().maxsize:
+            value.cache_clear()
+
+
+def replace_constant(patch, module, part, value):
+    """Replaces the one constant of a module that contains `part`, such as a word of a query."""
+    (name,) = [
+        name
+        for name, old in vars(module).items()
+        if name.isupper() and isinstance(old, type(value)) and part in old
+    ]
+    patch.setattr(module, name, value)
 
 
 def run_in_fork(function):

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
 import django
 import psycopg
@@ -21,6 +22,7 @@ import sqlalchemy
 from django.conf import settings as django_settings
 from django.db.utils import ConnectionHandler
 from sqlalchemy.ext.asyncio import create_async_engine
+from support.process_state import forget
 from support.waiting import until_sync
 
 from rendezvous_raft.client.evidence import reads_without_evidence
@@ -48,7 +50,8 @@ class Application(ExitStack):
             django.setup()
         self._rig, self._databases = rig, ConnectionHandler({})
         monkeypatch.setattr(django_adapter, "connections", self._databases)
-        sqlalchemy_adapter._engines.clear()
+        forget(sqlalchemy_adapter, WeakKeyDictionary)  # the engines of earlier tests
+        self.engines = []
 
     def add(self, url, *, user="", options=None, autocommit=True):
         """Returns a function that runs a statement, and returns all that a program can observe."""
@@ -96,10 +99,9 @@ class Application(ExitStack):
             isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED",
             json_deserializer=lambda text: ("decoded", len(text)),
         )
+        self.engines.append(getattr(engine, "sync_engine", engine))
 
-        @sqlalchemy.event.listens_for(
-            getattr(engine, "sync_engine", engine), "after_cursor_execute"
-        )
+        @sqlalchemy.event.listens_for(self.engines[-1], "after_cursor_execute")
         def note(connection, cursor, statement, *_):
             events.append((statement, cursor.rowcount, str(cursor.description)))
 

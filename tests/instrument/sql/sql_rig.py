@@ -21,6 +21,7 @@ from importlib import import_module
 from pathlib import Path
 from urllib.parse import urlsplit
 from uuid import uuid4
+from weakref import WeakKeyDictionary
 
 import asyncpg
 import psycopg
@@ -30,11 +31,12 @@ import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 from support.oracle_mysql import OracleMysqlStore
+from support.process_state import forget
 from support.waiting import until_sync
 
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
-from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule
+from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule, twins
 from rendezvous_raft.instrument.sql.instrumentors import adapter
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -113,7 +115,8 @@ def importable_mysqlclient():
         try:
             yield
         finally:
-            adapter("sqlalchemy")._engines.clear()  # later tests would take them for factories
+            # Later tests would take the engines of this block for factories.
+            forget(adapter("sqlalchemy"), WeakKeyDictionary)
             for name in [one for one in sys.modules if one.partition(".")[0] == "MySQLdb"]:
                 _mysqlclient_modules[name] = sys.modules.pop(name)
 
@@ -506,3 +509,10 @@ class Connection:
         if not self._is_closed:
             self._is_closed = True
             self._done(self.raw.close())
+
+
+def keep_idle_twins(monkeypatch):
+    """Lets idle connections to the primary stay open, and run no periodic check."""
+    monkeypatch.setattr(twins, "IDLE_S", 240.0)
+    monkeypatch.setattr(twins, "LONG_IDLE_S", 240.0)
+    monkeypatch.setattr(twins, "CHECK_S", float("inf"))

@@ -24,6 +24,7 @@ import psycopg
 import pytest
 from sql_applications import DJANGO, ORIGIN, Application, request
 from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, address_of, long, using
+from support.process_state import forget_warnings
 from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
@@ -67,7 +68,7 @@ class Account:
 @pytest.fixture
 def account(rig, monkeypatch):
     Application(rig, monkeypatch)  # forgets the engines of earlier tests
-    primary._warn_once.cache_clear()
+    forget_warnings(primary)
     return Account(rig)
 
 

@@ -25,10 +25,12 @@ from sql_rig import (
     Servers,
     address_of,
     is_held,
+    keep_idle_twins,
     long,
     using,
 )
 from support.generated_rules import Costs, generated
+from support.process_state import replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft import RendezvousContext, VisibilityUnknown, use_context
@@ -37,7 +39,7 @@ from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.outside import OutsideInstrumentor
-from rendezvous_raft.instrument.sql import following, instrumentors, primary, twins, upstream
+from rendezvous_raft.instrument.sql import following, instrumentors, primary, upstream
 from rendezvous_raft.instrument.sql import twin as twin_module
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.protocol import horizon
@@ -216,7 +218,8 @@ def test_a_replica_that_takes_writes_is_no_primary(rig):
 def test_a_named_replica_that_takes_writes_and_hides_its_role_is_no_primary(
     rig, costs, monkeypatch
 ):
-    monkeypatch.setattr(following, "_STATUS", "SHOW STATUS LIKE 'nothing'")  # as Oracle's MySQL
+    # Oracle's MySQL lacks this variable.
+    replace_constant(monkeypatch, following, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
     rig.sql("SET GLOBAL read_only = 0", region="us")
     rig.callback(rig.sql, "SET GLOBAL read_only = 1", region="us")
     rig.instrument(standalone=True, fresh=True, pairs=[rig.servers.pair])
@@ -332,7 +335,7 @@ def test_a_process_asks_a_quiet_primary_only_for_its_position(rig):
 def test_the_primary_plans_checkpoints_once_unless_it_has_a_pooler(rig, monkeypatch, is_pooled):
     proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := []))
     monkeypatch.setattr(upstream, "NAME_MS", 2**42)
-    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
+    keep_idle_twins(monkeypatch)
     monkeypatch.setattr(twin_module, "LIFE_S", 300.0)
     if is_pooled:  # a stand-in: the handshake has another id
         real = twin_module.Twin.note_backend

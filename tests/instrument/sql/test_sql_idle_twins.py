@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,20 @@ from rendezvous_raft.instrument.sql.link import Address, Status
 PRIMARY = Address("db", 5432, "shop", "")
 
 
+@pytest.fixture
+def sweeps(monkeypatch):
+    """Collects what the test's thread would start in other threads, so that the test can run it."""
+    started, own, start = [], _thread.get_ident(), _thread.start_new_thread
+
+    def collect(run, arguments):
+        return started.append(run) if _thread.get_ident() == own else start(run, arguments)
+
+    monkeypatch.setattr(_thread, "start_new_thread", collect)
+    monkeypatch.setattr(twins, "SWEEP_S", 0.0)
+    monkeypatch.setattr(twins, "CHECK_S", float("inf"))
+    return started
+
+
 @pytest.mark.parametrize(
     ("reads_at_s", "opened_at_s", "closed_at_s"),
     [
@@ -21,11 +36,11 @@ PRIMARY = Address("db", 5432, "shop", "")
         ([0, 3, 6, 30], [0, 3, 30], 31),
     ],
 )
-def test_the_idle_time_grows_with_the_need(monkeypatch, reads_at_s, opened_at_s, closed_at_s):
+def test_the_idle_time_grows_with_the_need(
+    monkeypatch, sweeps, reads_at_s, opened_at_s, closed_at_s
+):
     pool, opened, open_at_s = twins.Twins(), [], []
     monkeypatch.setattr(twins, "clock", SimpleNamespace(monotonic=lambda: now_s))
-    monkeypatch.setattr(pool, "_repeat", lambda *_: None)
-    monkeypatch.setattr(pool, "_begin_upkeep", lambda _: None)
     for now_s in range(50):
         if now_s in reads_at_s:
             twin = pool.take(PRIMARY, None, is_async=False)
@@ -33,7 +48,9 @@ def test_the_idle_time_grows_with_the_need(monkeypatch, reads_at_s, opened_at_s,
                 twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
                 opened.append(now_s)
             pool.give_back(twin)
-        if pool._close_unused():
+        if sweeps:
+            sweeps.pop()()
+        if sweeps:  # the sweep repeats itself while a twin is open
             open_at_s.append(now_s)
 
     assert opened == opened_at_s
@@ -41,10 +58,9 @@ def test_the_idle_time_grows_with_the_need(monkeypatch, reads_at_s, opened_at_s,
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_a_twin_waits_for_its_request_only_while_that_runs(monkeypatch, has_ended):
+def test_a_twin_waits_for_its_request_only_while_that_runs(monkeypatch, sweeps, has_ended):
     pool, request = twins.Twins(), new_request()
     monkeypatch.setattr(twins, "clock", SimpleNamespace(monotonic=lambda: 0.0))
-    monkeypatch.setattr(pool, "_repeat", lambda *_: None)
     twin = pool.take(PRIMARY, None, is_async=False)
     twin.link = SimpleNamespace(status=lambda: Status.IDLE)  # stands in for a driver
     twin.state, twin.user, twin.request = "first", lambda: "one reader", lambda: request

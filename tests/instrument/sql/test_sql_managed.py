@@ -31,11 +31,11 @@ from sql_rig import (
     using,
 )
 from sqlalchemy.ext.asyncio import create_async_engine
+from support.process_state import forget_warnings, replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft.instrument import checkpoint, fresh
 from rendezvous_raft.instrument.sql import catalog, following, lookout, primary, upstream
-from rendezvous_raft.instrument.sql.adapters import sqlalchemy as sqlalchemy_adapter
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.sql.adapters.pymysql import PymysqlLink
 from rendezvous_raft.instrument.sql.twins import twins
@@ -58,7 +58,7 @@ def start(rig, monkeypatch):
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
     monkeypatch.setattr(following, "SHARED_S", 0.0)
     monkeypatch.setattr(following, "PROOF_S", 0.0)
-    primary._warn_once.cache_clear()
+    forget_warnings(primary)
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
 
@@ -79,7 +79,7 @@ def visit(writer, reader):
 @pytest.fixture
 def hidden(rig, monkeypatch):
     """Hides the replication, as Aurora does. MariaDB then shows as little as Oracle's MySQL."""
-    monkeypatch.setattr(following, "_STATUS", "SHOW STATUS LIKE 'nothing'")
+    replace_constant(monkeypatch, following, "Slaves_running", "SHOW STATUS LIKE 'nothing'")
     if not rig.servers.is_mysql:
         rig.sql(f"REVOKE EXECUTE ON {POSITIONS} FROM PUBLIC")
         rig.callback(rig.sql, f"GRANT EXECUTE ON {POSITIONS} TO PUBLIC")
@@ -205,7 +205,7 @@ def test_only_a_filter_of_the_applications_data_keeps_reads_back(rig, start, tab
 )
 @using([DJANGO])
 def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, query, remedy):
-    lookout._warn_of_snapshot.cache_clear()
+    forget_warnings(lookout)
     reader = start(fresh=True, primary=rig.servers.pair[0], servers=rig.servers.pair[1:])(
         rig.servers.urls["us"]
     )
@@ -218,7 +218,7 @@ def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, quer
 @pytest.mark.parametrize("has_swapped", [False, True])
 @using([DJANGO])
 def test_a_named_replica_that_is_a_primary_causes_one_warning(rig, start, caplog, has_swapped):
-    upstream._warn_of_promotion.cache_clear()
+    forget_warnings(upstream)
     pair = rig.servers.pair[::-1] if has_swapped else rig.servers.pair
     reader = start(fresh=True, pairs=[pair])(rig.servers.urls["eu"])
     for _ in range(2):
@@ -239,7 +239,7 @@ def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
 
     monkeypatch.setattr(upstream, "CHOICE_S", 0.0)
     monkeypatch.setattr(upstream.SqlUpstream, "_on", unreachable)
-    upstream._warn_of_promotion.cache_clear()
+    forget_warnings(upstream)
     pair, asked, rounds = rig.servers.pair[::-1], [], []
     reader = start(fresh=True, pairs=[pair], primary=pair[0])(rig.servers.urls["eu"])
     for _ in range(3):
@@ -337,7 +337,7 @@ def test_our_connections_get_a_new_token(rig, start, monkeypatch, reading_user):
         "get_connection_params",
         lambda one: real(one) | {"password": tokens.current},
     )
-    for engine in sqlalchemy_adapter._engines:
+    for engine in add.__self__.engines:
         sqlalchemy.event.listen(
             engine, "do_connect", lambda *given: given[3].update(password=tokens.current)
         )
@@ -386,7 +386,7 @@ def test_a_listener_may_set_the_address_together_with_the_token(rig, start):
     tokens, add = Tokens(rig), start()
     writer = add(rig.servers.urls["eu"], user="one")
     reader = add(rig.servers.urls["us"], user="two")
-    for engine in sqlalchemy_adapter._engines:
+    for engine in add.__self__.engines:
         sqlalchemy.event.listen(engine, "do_connect", partial(log_in, engine.url))
     writer(READ), reader(READ), tokens.renew()
     assert visit(writer, reader) == MOVED

@@ -16,7 +16,8 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sql_applications import DJANGO, ORIGIN, Application, copy_of, request
-from sql_rig import BUMP, INSERT, READ, ROWS, SQLALCHEMY, Proxy, Servers, using
+from sql_rig import BUMP, INSERT, READ, ROWS, SQLALCHEMY, Proxy, Servers, keep_idle_twins, using
+from support.process_state import forget_warnings, replace_constant
 from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
@@ -104,7 +105,7 @@ def application(rig, monkeypatch):
     rig.sql(ORIGIN, INSERT)
     rig.servers.replicate()
     monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 30.0)
-    primary._warn_once.cache_clear()
+    forget_warnings(primary)
     rule = {"when_late": "primary", "on_timeout": "proceed", "timeout": 0.3}
     rig.instrument(standalone=True, is_in_driver=True, **rule)
     return lambda: rig.enter_context(Application(rig, monkeypatch))
@@ -164,7 +165,7 @@ def timeless(monkeypatch):
     monkeypatch.setattr(twins, "RESERVED_S", 240.0)
     monkeypatch.setattr(twins, "TURN_S", 240.0)
     monkeypatch.setattr(twins.twins, "_repeat", lambda *_: None)
-    monkeypatch.setattr(twin_settings, "_IDLE_LIMIT", {})
+    replace_constant(monkeypatch, twin_settings, "idle_in_transaction_session_timeout", {})
 
 
 def as_if_pooled(monkeypatch):
@@ -239,13 +240,17 @@ def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
     writer, reader = map(application().add, rig.servers.urls.values())
     if is_pooled:
         as_if_pooled(monkeypatch)
+    used, real = set(), twins.Twins.give_back
+    monkeypatch.setattr(
+        twins.Twins, "give_back", lambda pool, one: used.add(one) or real(pool, one)
+    )
     with request() as counts:
         writer(BUMP)
         assert reader(READ)[0] == [(1, 1)]
         rig.servers.unseen(BUMP)
         assert reader(READ)[0] == [(1, 2)]
     assert counts == {"moved": 2}
-    (twin,) = twins.twins._all
+    (twin,) = used
     with pytest.raises(pymysql.Error, match="READ ONLY"):
         run_now(twin.link.run(BUMP))
 
@@ -253,7 +258,7 @@ def test_a_twin_of_mysql_is_read_only_and_sees_each_new_commit(
 @using(["mysql+pymysql"])
 def test_an_idle_twin_of_mysql_keeps_no_lock_behind_a_proxy(rig, application, monkeypatch):
     as_if_pooled(monkeypatch)
-    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
+    keep_idle_twins(monkeypatch)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request() as counts:
         writer(BUMP), reader(READ)
@@ -290,8 +295,8 @@ def test_queries_that_need_a_transaction_share_one(
 
 @using([DJANGO])
 def test_a_stream_keeps_no_lock_and_no_old_time(rig, application, monkeypatch):
-    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
-    monkeypatch.setattr(twin_settings, "_IDLE_LIMIT", {})
+    keep_idle_twins(monkeypatch)
+    replace_constant(monkeypatch, twin_settings, "idle_in_transaction_session_timeout", {})
     rig.sql("CREATE VIEW timed AS SELECT now() AS at FROM items")
     rig.callback(rig.sql, "DROP VIEW timed")
     rig.servers.replicate()
@@ -404,7 +409,7 @@ def test_what_a_view_sets_reaches_no_other_request(rig, application, timeless):
 @using([DJANGO, "postgresql+psycopg2"])
 def test_an_idle_twin_frees_the_connection_of_a_pooler(rig, application, monkeypatch):
     as_if_pooled(monkeypatch)
-    monkeypatch.setattr(twins.Twins, "_close_unused", lambda _: False)
+    keep_idle_twins(monkeypatch)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request():
         writer(BUMP)
