@@ -50,6 +50,7 @@ from rendezvous_raft.client._errors import (
 )
 from rendezvous_raft.client._messages import AnswerT, Method, Registered, ResultT
 from rendezvous_raft.client._pipeline import (
+    END_S_MAX,
     EXTRA_S_MAX,
     Item,
     Loop,
@@ -67,6 +68,7 @@ from rendezvous_raft.errors import (
     PermissionDenied,
     RendezvousError,
     Unauthenticated,
+    Unavailable,
 )
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
 from rendezvous_raft.system import clock
@@ -305,10 +307,17 @@ class Transport:
                 else:
                     call, attempt = scout.call, scout.attempt
                     sent.append(self.start(call, attempt, advance, timer, is_alone=bool(sent)))
+                    return
             except RendezvousError as error:
                 scout.end(error)
+            except grpc.FutureCancelledError:
+                scout.end(Unavailable("the process has forked"))
+            _scouts.pop(scout, None)
 
-        call_in(timer, advance)
+        with suppress(RuntimeError):  # no thread can start
+            timer.start()
+            _scouts[scout] = sent
+            timer.call_soon(advance)
 
     def _watch(self, call: Call[AnswerT, ResultT], sent: Sent[AnswerT] | None) -> Standby | None:
         """Prepares the failover of a wait. The caller must call `forget` on the result."""
@@ -584,6 +593,25 @@ class _Unary(Generic[AnswerT]):
 
 
 Sent: TypeAlias = Item[AnswerT] | _Unary[AnswerT]
+
+_scouts: dict[Scout, list[Sent[Any]]] = {}
+"""The attempts of all scouts that have not ended."""
+
+
+def _cancel_unary_scouts() -> None:
+    """Prepares a fork. A scout outlives its wait, and gRPC cannot fork safely during a call."""
+    deadline = clock.monotonic() + END_S_MAX
+    while clock.monotonic() < deadline:
+        attempts = [sent[-1] if sent else None for sent in _scouts.copy().values()]
+        if all(isinstance(one, Item) for one in attempts):
+            return  # the shared stream prepares the fork itself
+        for one in attempts:
+            if isinstance(one, _Unary):
+                one.future.cancel()
+        time.sleep(0.001)
+
+
+os.register_at_fork(before=_cancel_unary_scouts, after_in_child=_scouts.clear)
 
 
 def _finish(done: asyncio.Future[None]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 import pytest
 from fake_node import FakeNode, Hang
@@ -102,3 +103,34 @@ async def test_the_last_attempt_of_a_local_wait_leaves_most_time_for_the_round_t
         await client.wait_request("r", min_revision=1, timeout=0.1)
     (last,) = far.received_of(pb.WaitRequestRequest)
     assert 0 < last.timeout.ToMilliseconds() <= 250
+
+
+FORK_AFTER_A_WAIT = """
+import os, sys
+from rendezvous_raft import Client
+
+client = Client(sys.argv[2:], pipeline=sys.argv[1] == "stream")
+client.wait_request("r", timeout=1)
+sys.stdin.read()
+if not os.fork():
+    client.wait_request("r", timeout=30)
+    os._exit(0)
+print(os.wait()[1])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("calls", ["stream", "unary"])
+async def test_an_unanswered_ping_does_not_disturb_a_fork(start_node, calls, monkeypatch) -> None:
+    near, far = await start_node(), await start_node()
+    silence(far)
+    monkeypatch.setenv("GRPC_VERBOSITY", "INFO")
+    command = sys.executable, "-c", FORK_AFTER_A_WAIT, calls, near.address, far.address
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
+    try:
+        await pinged(far)
+    finally:
+        output, errors = await process.communicate(b"fork")
+    assert output == b"0\n", errors
+    assert b"skipping fork() handlers" not in errors
