@@ -41,9 +41,10 @@ class Crowd:
     Begin with `without_replica`, which counts the application's own statements.
     """
 
-    def __init__(self, application, postgres, directory, *, users, counts_stale=False):
+    def __init__(self, application, postgres, directory, *, users, counts_stale=False, workers=0):
         self._application, self._postgres, self._directory = application, postgres, directory
         self._users, self._counts_stale = users, counts_stale
+        self._workers = workers or -(-users // THREADS)
         self.stale_pages = []
         """Their URLs. Without `counts_stale`, the first one fails its edit."""
         self._numbers = itertools.count()
@@ -52,6 +53,8 @@ class Crowd:
         self._paths = {}
         """The row of each user, by browser."""
         self._meter = self._nodes = None
+        self.installation = None
+        """The one that serves the users."""
 
     async def without_replica(self, **load):
         """Sets the application up, and returns the cost of `edit` without Rendezvous."""
@@ -142,7 +145,7 @@ class Crowd:
             installation.replica_url = installation.primary_url
         cache = stack.enter_context(redis(self._directory))
         addresses = Addresses(*free_ports(1), cache, cache)
-        workers = f"--workers {-(-self._users // THREADS)} --threads {THREADS}"
+        workers = f"--workers {self._workers} --threads {THREADS}"
         installation.variables["GUNICORN_CMD_ARGS"] = f"{workers} --keep-alive {PATIENCE_S}"
         installation.variables |= RETURN_FREE_MEMORY
         installation.variables |= self._application.settings(installation, addresses)
@@ -154,6 +157,7 @@ class Crowd:
             installation, port = await asyncio.to_thread(
                 self._install, stack, name, "original", has_replica=options is not None
             )
+            self.installation = installation
             if options is not None:
                 await asyncio.to_thread(installation.protect, *options)
             cluster = await self._add_cluster(stack, installation, nodes) if nodes else None

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
 import socket
 import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
+import trustme
 from support.waiting import until_sync
 
+from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.devcluster.topology import free_ports
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 INSTALLED = (ROOT / "build" / "applications").resolve()  # Worktrees may share it by a link.
+RUN_ID = os.environ.get("PYTEST_XDIST_TESTRUNUID") or os.urandom(8).hex()
 PATIENCE_S = 900
 PRIMARY, REPLICA = "eu", "us"
+DATABASE_PASSWORD = "only-for-tests"  # noqa: S105
 
 
 def install_rendezvous(name, tree=ROOT):
@@ -30,6 +36,18 @@ def install_rendezvous(name, tree=ROOT):
     """
     if not (INSTALLED / ".installed").exists():
         pytest.skip("the applications are not installed; run scripts/install_applications")
+    # Workers share the environment, and a second installation would break a running application.
+    wanted = f"{RUN_ID} {tree}"
+    with (INSTALLED / f".{name}.rendezvous").open("a+") as stamp:
+        fcntl.flock(stamp, fcntl.LOCK_EX)
+        stamp.seek(0)
+        if stamp.read() != wanted:
+            stamp.truncate(0)
+            _install(name, tree)
+            stamp.write(wanted)
+
+
+def _install(name, tree):
     (pins,) = (HERE / "requirements").rglob(f"{name}.txt")
     target = "--python", INSTALLED / name, "--build-constraints", "constraints.txt"
 
@@ -52,12 +70,23 @@ class Postgres:
 
     def __init__(self, store, directory):
         self.store, self._directory = store, directory
+        self._relays = {}
+        """The addresses through which applications reach distant servers."""
         self.configure(PRIMARY, synchronous_commit="remote_apply", log_connections="on")
         self.configure(REPLICA, log_connections="on")
 
     def url(self, server, database):
         address = self.store.url(server).partition("@")[2].partition("/")[0]
-        return f"postgresql://app@{address}/{database}"
+        return f"postgresql://app@{self._relays.get(server, address)}/{database}"
+
+    @asynccontextmanager
+    async def relay_to_primary(self):
+        """Yields a link that new installations use. Its `one_way_s` sets their distance."""
+        port = urlsplit(self.store.url(PRIMARY)).port
+        async with DelayLink(target_host="127.0.0.1", target_port=port, one_way_s=0) as link:
+            self._relays[PRIMARY] = link.address
+            yield link
+            del self._relays[PRIMARY]
 
     def ask(self, server, statement, database="postgres"):
         with psycopg.connect(
@@ -70,6 +99,18 @@ class Postgres:
         for name, value in settings.items():
             self.ask(server, f"ALTER SYSTEM SET {name} = '{value}'")
         self.ask(server, "SELECT pg_reload_conf()")
+
+    def require_tls_and_password(self):
+        """Makes logins to the primary take as many round trips as those to a managed database."""
+        data = self._directory / PRIMARY / "data"
+        key, rules = data / "server.pem", data / "pg_hba.conf"
+        trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(key)
+        key.chmod(0o600)
+        shutil.chown(key, data.owner())
+        rules.write_text("host all app all scram-sha-256\n" + rules.read_text())
+        self.ask(PRIMARY, f"ALTER ROLE app PASSWORD '{DATABASE_PASSWORD}'")
+        self.configure(PRIMARY, ssl_cert_file=key.name, ssl_key_file=key.name, ssl="on")
+        self._wait_for(PRIMARY, "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()", True)
 
     def make_replica_healthy(self):
         """Lets each commit wait until the replica shows it, so that no read is ever late."""
@@ -114,6 +155,7 @@ class Installation:
             "PYTHONPATH": str(HERE / "additions"),
             "PYTHONHASHSEED": "0",  # Pages may show sets.
             "PYTHONUNBUFFERED": "1",
+            "PGPASSWORD": DATABASE_PASSWORD,
             "PRIMARY_URL": self.primary_url,
             "REPLICA_URL": self.replica_url,
         }
