@@ -670,6 +670,10 @@ class CallCounters:
         if self._operation and (outcome := outcome_of(self._operation, error)):
             self._parent.outcomes.count(self._operation, outcome, count)
 
+    def released(self) -> None:
+        """A close with `release_only` succeeded. It writes nothing, so it has no outcome."""
+        self._count("OK", 1)
+
     def cancelled(self, *, waited_s: float, left_s: float) -> None:
         """A caller cancelled a call `left_s` before its deadline, perhaps for its own timeout."""
         self._count("CANCELLED", 1)

@@ -223,3 +223,15 @@ async def test_a_small_member_reports_its_own_limit(front, http):
     _, text = await get(http, "/metrics")
     assert "rendezvous_state_bytes_max 100.0\n" in text
     assert "rendezvous_member_too_small 1.0\n" in text
+
+
+async def test_releases_do_not_dilute_the_failures_of_closes(front, http):
+    front.node.release = lambda _closes: None
+    closes = [pb.CloseSpec(branch_id="b", region="eu")]
+    request = pb.CloseBranchesRequest(closes=closes, release_only=True)
+    batch = pb.ExecuteRequest(items=[pb.ExecuteItem(sequence=1, close_branches=request)])
+    assert [one async for one in front.stub.Execute(iter([batch]))]
+    await front.stub.CloseBranches(request)
+    _, text = await get(http, "/metrics")
+    assert re.search(r'grpc_code="OK",grpc_method="CloseBranches".* 2.0', text)
+    assert 'operation="close"' not in text

@@ -194,7 +194,10 @@ class RpcHandlers:
                     error = reporter.for_client(fault, method=name)
                     handled(status_of(error).name, error=error)
                 else:
-                    handled("OK")
+                    if method == "CloseBranches" and getattr(request, "release_only", False):
+                        counters.released()
+                    else:
+                        handled("OK")
                     return response
                 finally:
                     seconds.record(time.perf_counter() - began_s)
