@@ -25,6 +25,7 @@ TESTS = (
     ".ci/run",
     "scripts/test --slow tests/suites/applications/previous_release.py --session-timeout 7200",
     "scripts/test --slow -m long --session-timeout 28800",
+    "scripts/chaos --scenario drill",
     "scripts/hosts",
 )
 """Together, these commands run every test."""

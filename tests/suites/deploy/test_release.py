@@ -67,10 +67,13 @@ def test_a_version_without_a_date_is_not_released(checkout: Path) -> None:
         check_checkout(checkout)
 
 
-@pytest.mark.parametrize("failing", [".ci/run", "scripts/test", "scripts/hosts", None])
+STAGES = (".ci/run", "scripts/test", "scripts/chaos", "scripts/hosts")
+
+
+@pytest.mark.parametrize("failing", [*STAGES, None])
 def test_a_release_demands_every_test(checkout, tmp_path, monkeypatch, failing):
-    """The three commands and the build are stand-ins."""
-    for name in (".ci/run", "scripts/test", "scripts/hosts"):
+    """The commands and the build are stand-ins."""
+    for name in STAGES:
         (script := checkout / name).parent.mkdir(exist_ok=True)
         script.write_text(f"#!/bin/sh\necho $CI $0 $* >>../ran\nexit {int(name == failing)}\n")
         script.chmod(0o755)
