@@ -28,7 +28,7 @@ CALLERS_FACTOR = 3
 """Maintenance continues once callers have had the loop for this multiple of the last slice."""
 IDLE_CPU_S = REST_S / 4
 """The loop counts as idle if it uses less CPU time than this in `REST_S`."""
-IDLE_GROWTH = 1.25
+IDLE_GROWTH = 1.1
 """The factor by which a slice grows after each pause in which no caller needed the loop."""
 
 
