@@ -25,7 +25,7 @@ from __future__ import annotations
 import hmac
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
@@ -160,9 +160,8 @@ class BrowserCookie:
         lineage = context.lineage
         if lineage and (lineage.replaced or lineage.earlier or lineage.earlier_requests):
             replaced = lineage.replaced
-            context = replace(
-                context, lineage=replace(lineage, earlier=(), earlier_requests=(), replaced=())
-            )
+            own = Lineage(lineage.markers, lineage.unnamed, uncommitted=lineage.uncommitted)
+            context = replace(context, lineage=own)
         newest = f"{ceil(time() + self.max_age_s)} {context.encode()}{FINISHED * is_finished}"
         older, cut_until_s, _ = self._read(header)
         lines = [newest, *filter(None, (line.without(replaced) for line in older))]
@@ -204,7 +203,7 @@ class BrowserCookie:
         end = set_cookie.index(";")
         token, attributes = set_cookie[len(NAME) + 1 : end], set_cookie[end:]
         private = [("cache-control", "private")] * (sharing is Sharing.POSSIBLE)
-        room = room_beside(own) - size_of(private)
+        room = room_beside(own) - (size_of(private) if private else 0)
         token_room = room - len(f"{TOKEN_HEADER}: \r\n")
         sent = self._shortened(token, token_room)[0] if has_token else token
         as_token = (
@@ -215,9 +214,10 @@ class BrowserCookie:
         if jar_room < COOKIES_BYTES_MAX + GROWTH_BYTES:
             jar_room = request.room_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
-        fits_twice = 2 * size_of(as_token) + len(attributes) <= room
-        keeps_token = has_token or (fits_twice and not received)
-        cookie_room = room - size_of(as_token) * keeps_token
+        keeps_token = has_token or (
+            not received and 2 * size_of(as_token) + len(attributes) <= room
+        )
+        cookie_room = room - size_of(as_token) if keeps_token else room
         cookies = self._cookies(token, attributes, received, room=cookie_room, jar_room=jar_room)
         if cookies:
             self._receipts.note(own, received, token)
@@ -303,14 +303,15 @@ class BrowserCookie:
         value, dropped_until_s = _verified(self.secret, token), 0
         (newest, *older), cut_until_s = value.lines, value.cut_until_s
         first, room = newest.text, (bytes_max - len(token[token.index(".") :])) * 3 // 4
+        shorter_texts = newest.shorter_texts()
         while True:
             cut = [f"{cut_until_s} {CUT}"] if cut_until_s > time() else []
             if len("\n".join(texts := [first, *(one.text for one in older), *cut])) <= room:
                 return _encoded(self.secret, texts), dropped_until_s
             if older:
                 older.remove(dropped := min(reversed(older), key=attrgetter("names_writes")))
-            elif first != (bare := newest.bare_text()):
-                dropped, first = newest, bare
+            elif first := next(shorter_texts, ""):
+                dropped = newest
             else:
                 return "", 0
             if dropped.names_writes:
@@ -366,10 +367,16 @@ class _Line:
         """False if later markers have replaced all of its own. A node may know further writes."""
         return not self.text.endswith(";m=")
 
-    def bare_text(self) -> str:
-        """Returns the line without its writes. Released readers ignore a value without lines."""
+    def shorter_texts(self) -> Iterator[str]:
+        """Yields the line with only the markers of open transactions, and then without any.
+
+        No checkpoint covers an open transaction. Released readers ignore a value without lines.
+        """
+        if (lineage := self.context.lineage) and (still_open := lineage.uncommitted):
+            committed = tuple(one for one, _ in lineage.markers if one not in still_open)
+            yield self.without(committed) or self.text
         context = replace(self.context, unacknowledged=(), lineage=Lineage())
-        return f"{self.expires_s} {context.encode()}"
+        yield f"{self.expires_s} {context.encode()}"
 
     def without(self, replaced: tuple[str, ...]) -> str:
         """Returns the line without the markers that were replaced. Empty: nothing is left."""

@@ -122,6 +122,18 @@ def test_our_cookies_make_room_for_a_new_cookie_of_the_application_and_return(mo
     assert browser.protection() == "markers"
 
 
+def test_a_full_cookie_keeps_the_marker_of_an_open_transaction():
+    def write_and_leave_open(count):
+        current_session().name_marker(marker, ORIGIN, is_registered=False, is_open=True)
+        Browser.write(browser, count)
+
+    browser, marker = Browser(), IdFactory().branch_id("shop")
+    browser.write = write_and_leave_open
+    browser.post(12)
+    SITE.receive(browser.header(), page := Session.private("page"))
+    assert (list(page.earlier.sessions[0].markers), page.earlier.is_cut) == ([marker], True)
+
+
 def test_two_applications_together_fit_and_keep_their_writes():
     first, second = Browser(1_900), Browser(site=replace(SITE, secret="n" * 16))
     second.jar = first.jar

@@ -178,6 +178,8 @@ class Deployment(World):
         for module in (reads, looks, needs, outages, writes, checkpoints, session):
             patch.setattr(module, "clock", self)
         patch.setattr(cookie, "time", self.time)
+        # The model expects the cookie to list as much as a token. See `test_cookie_sizes.py`.
+        patch.setattr(cookie, "COOKIES_BYTES_MAX", cookie.VALUE_BYTES_MAX)
         patch.setattr(arrivals, "_ids", self.us._ids)
         patch.setattr(registrar, "_submit", lambda branch, **_: self.queued.append(branch))
         patch.setattr(reports, "offer_summaries", lambda *_: None)  # they need a thread
