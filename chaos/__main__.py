@@ -107,10 +107,11 @@ def _choose_incidents(run: argparse.ArgumentParser, options: argparse.Namespace)
         options.incidents = options.scenario[1].incident_names(options.only)
     except ValueError as error:
         run.error(str(error))
+    accepted = {"scenario", "only", "data_dir", "seed"}  # a drill makes no random choices
     for name, default in (
         vars(run.parse_args(["--scenario=drill"])).items() if options.incidents else ()
     ):
-        if name not in {"scenario", "only", "data_dir"} and getattr(options, name) != default:
+        if name not in accepted and getattr(options, name) != default:
             run.error(f"--{name.replace('_', '-')} does not apply to a drill")
 
 
