@@ -47,7 +47,7 @@ from rendezvous_raft.errors import (
 from rendezvous_raft.monitor.pacing import Backoff, Wakeup
 from rendezvous_raft.monitor.ports import MetadataService, MonitorObserver
 from rendezvous_raft.monitor.releaser import QUEUE_MAX, Releaser
-from rendezvous_raft.protocol.window import Window
+from rendezvous_raft.protocol.window import ROUND_TRIP_S, Window
 from rendezvous_raft.types import ALL_REGIONS, BranchId, Region
 
 BATCH_MAX = 256
@@ -60,8 +60,15 @@ which is what a node reads from one stream, or the small batches of 640 ms."""
 OLDEST_SHARE = 4
 """With a backlog, one part in this many of a batch are the oldest closes, so that none starves. The
 rest are the newest ones, for which readers still wait."""
+BACKLOG_ACTIVE_MIN = BATCH_MAX // 2
 BACKLOG_ACTIVE_MAX = PLACES_MAX * CLOSES_PER_PLACE // 2
 """Closes of a backlog that may be in the main queue or in flight."""
+BACKLOG_QUEUEING_S = 0.1
+"""That number shrinks while answers take this much longer than the fastest one. Otherwise the
+registrations of new writes would wait behind the backlog at a slow node."""
+SILENT_S = 2.0
+"""A backlog is released only after this time without an answer. Releases would double the load on a
+node that is merely slow."""
 OVERDUE_S = 0.5
 """After this time without an answer, a call may have left the nearest node, or not reached it."""
 CALL_TIMEOUT_S = 5.0
@@ -142,6 +149,9 @@ class Closer:
         self._backlog_active: set[str] = set()
         """The branches that have left `_backlog`, until their closes are settled or refused."""
         self._backlog_unreleased: deque[CloseSpec] = deque(maxlen=QUEUE_MAX)
+        self._backlog_limit = BACKLOG_ACTIVE_MIN
+        self._fastest_s = ROUND_TRIP_S
+        self._answered_at = -math.inf
         self._halves: deque[list[CloseSpec]] = deque()
         self._retries: list[tuple[float, int, CloseSpec]] = []
         self._retry_ticket = 0
@@ -249,16 +259,27 @@ class Closer:
     def _queue_backlog(self) -> None:
         """Moves closes of the backlog to the oldest end of the queue, as far as there is room."""
         unreleased = self._backlog_unreleased
-        if unreleased and (self._is_held_up or self._releaser.is_diverted(unreleased[-1])):
+        is_silent = self._is_held_up and self._now() - self._answered_at >= SILENT_S
+        if unreleased and (is_silent or self._releaser.is_diverted(unreleased[-1])):
             if not self.denied:
                 self._releaser.release_last(one for one in unreleased if one.branch_id in self)
             unreleased.clear()
-        while self._backlog and len(self._backlog_active) < BACKLOG_ACTIVE_MAX:
+        while self._backlog and len(self._backlog_active) < self._backlog_limit:
             close = self._backlog.popleft()
             self._backlog_active.add(close.branch_id)
             self._queue.appendleft(close)
         if not self._backlog_active:
             unreleased.clear()
+
+    def _adapt_backlog_limit(self, answered: int, *, took_s: float) -> None:
+        """Doubles or halves the active part of a backlog in each round trip."""
+        if not self._backlog_active:
+            self._fastest_s = ROUND_TRIP_S  # the leader may move before the next backlog
+            return
+        self._fastest_s = min(self._fastest_s, took_s)
+        is_prompt = took_s <= self._fastest_s + BACKLOG_QUEUEING_S
+        limit = self._backlog_limit + (answered if is_prompt else -answered // 2)
+        self._backlog_limit = min(max(limit, BACKLOG_ACTIVE_MIN), BACKLOG_ACTIVE_MAX)
 
     def _take(self, size: int) -> list[CloseSpec]:
         """Takes closes from both ends of the queue, and returns them in their order."""
@@ -315,6 +336,8 @@ class Closer:
             # A node that forwards closes reports the outage of a shard in each of them.
             self._window.failed(now, chance=self._random.random())
         else:
+            self._answered_at = now
+            self._adapt_backlog_limit(len(batch), took_s=now - sent_at)
             self._is_held_up &= now - sent_at >= OVERDUE_S
             for _ in range(_places(batch)):
                 self._window.answered(now, sent_s=sent_at)
