@@ -109,6 +109,14 @@ class Aside:
         """Returns whether the transaction keeps the snapshot of its first read."""
         return "committed" not in await self._isolation()
 
+    def may_be_fixed(self) -> bool:
+        """Like `is_fixed`, but asks no server. Returns True if the isolation level is unknown."""
+        state, facts = self._state, self.catalog.known_facts
+        level = state.isolation or self._link.isolation() or state.session_isolation
+        if level == "" and facts:
+            level = facts.isolation
+        return "committed" not in (level or "").lower()
+
     async def ask(self, query: str) -> Rows | None:
         """See `Ask`."""
         try:

@@ -86,7 +86,7 @@ class Lookout:
             facts = self._aside.catalog.known_facts
             for rule in rules if snapshot and facts and facts.is_read_only else ():
                 is_long = clock.monotonic() - began_s >= min(rule.timeout, LONG_WAIT_S) > 0
-                if is_long and rule.when_late == "primary":
+                if is_long and rule.when_late == "primary" and self._aside.may_be_fixed():
                     _warn_of_snapshot(source.server)
 
     async def look_ahead(self, rules: Sequence[Rule], session: Session) -> None:

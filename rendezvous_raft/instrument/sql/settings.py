@@ -129,7 +129,7 @@ class MysqlSettings:
             raise Different(_NOT_SHOWN)
         if any(count != "0" for _, count in created):
             raise Different(_HAS_STATE)
-        return cls(_values(values), (account[0][0], *sorted(row[0] for row in grants)))
+        return cls(_values(values), (account[0][0], *_privileges(grants)))
 
     async def admit(self, twin: Twin) -> None:
         """See `PostgresSettings.admit`. It also applies the settings.
@@ -162,7 +162,7 @@ class MysqlSettings:
         twin.room.note_usage(used)
         if not twin.identity:  # also if a proxy has let a replica answer for the settings
             raise Different("it is no primary")
-        rights = account, *sorted(row[0] for row in await run(_MYSQL_GRANTS))
+        rights = account, *_privileges(await run(_MYSQL_GRANTS))
         if differing or rights != self.rights:
             raise Different("the user has other grants, roles or settings there. Make them equal")
 
@@ -300,6 +300,7 @@ _USER_VARIABLES = (
 )
 """Only MariaDB has it. Reading an unknown variable can add it, with the value NULL."""
 _MYSQL_GRANTS = "SHOW GRANTS"
+_RESOURCE_LIMITS = re.compile(r"( WITH)?( MAX_[A-Z_]+ [-\d.]+)+$")
 _MYSQL_NAMES = "|".join([_MYSQL_SETTINGS, *_MYSQL_FOR_SESSION])
 _MYSQL_READ = (
     f"SHOW SESSION VARIABLES WHERE Variable_name REGEXP '^({_MYSQL_NAMES})$'",
@@ -337,6 +338,11 @@ def _values(rows: Rows | None) -> tuple[tuple[str, str], ...]:
     if "time_zone" not in values or len(values.keys() & _MYSQL_FOR_SESSION.keys()) != 2:
         raise Different(_NOT_SHOWN)
     return tuple(sorted(values.items()))
+
+
+def _privileges(grants: Rows) -> list[str]:
+    """Returns the grants without MariaDB's resource limits, which do not affect a query's rows."""
+    return sorted(_RESOURCE_LIMITS.sub("", row[0]) for row in grants)
 
 
 def _plain(value: str) -> Decimal | str:

@@ -195,6 +195,13 @@ def test_only_a_filter_of_the_applications_data_keeps_reads_back(rig, start, tab
     assert visit(*map(start(), rig.servers.urls.values())) == expected
 
 
+@pytest.mark.parametrize("rig", ["mysql+pymysql"], indirect=True)
+def test_reads_fall_back_although_the_primary_has_another_connection_limit(rig, start):
+    rig.sql("ALTER USER app WITH MAX_USER_CONNECTIONS 100")
+    rig.callback(rig.sql, "ALTER USER app WITH MAX_USER_CONNECTIONS 0")
+    assert visit(*map(start(), rig.servers.urls.values())) == MOVED
+
+
 @pytest.mark.parametrize(
     ("setting", "query", "remedy"),
     [
@@ -213,6 +220,17 @@ def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, quer
         with request():
             reader(setting), reader(query), reader("ROLLBACK")
     assert [remedy in one for one in caplog.messages if "cannot move" in one] == [True]
+
+
+@using([DJANGO])
+def test_no_warning_recommends_the_isolation_level_that_a_read_already_has(rig, start, caplog):
+    forget_warnings(lookout)
+    writer, reader = map(start(), rig.servers.urls.values())
+    with request() as counts:
+        writer(BUMP)
+        reader("BEGIN"), reader("DO $$BEGIN PERFORM FROM items; END$$"), reader("ROLLBACK")
+    assert counts == STAYED
+    assert "READ COMMITTED" not in caplog.text
 
 
 @pytest.mark.parametrize("has_swapped", [False, True])
