@@ -63,7 +63,10 @@ def room_for_state(root: Path = Path("/")) -> int:
 
 
 def free_bytes(root: Path = Path("/")) -> int:
-    """Returns how much more memory this process may use. See `room_for_state`."""
+    """Returns how much more memory this process may use. See `room_for_state`.
+
+    Call it before gRPC starts its threads, or their address space counts twice.
+    """
     pages = _text_of(root / "proc/self/statm").split() or ["0", "0"]  # only Linux has the file
     addresses, resident = (int(count) * os.sysconf("SC_PAGE_SIZE") for count in pages[:2])
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

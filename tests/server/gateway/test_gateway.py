@@ -190,6 +190,7 @@ def test_wrong_settings_are_named(settings, problem):
 
 async def test_a_gateway_refuses_waits_beyond_its_memory(world, monkeypatch):
     monkeypatch.setattr("rendezvous_raft.server.gateway.process.free_bytes", lambda: 80_000)
+    monkeypatch.setattr("rendezvous_raft.server.gateway.process.LEFT_MIN", 0)
     stub = world.stub(await world.gateway(await world.node()))
     branch = await stub.RegisterBranch(registration())
     wait = pb.WaitRequestRequest(request_id=branch.request_id, timeout={"seconds": 1})
