@@ -136,7 +136,7 @@ async def on_primary(
     members = topology.description.server_descriptions() if topology else {}
     is_direct = len(members) == 1 and topology.description.topology_type == TOPOLOGY_TYPE.Single
     address = next((one for one in members if is_direct or members[one].is_writable), None)
-    member = topology.get_server_by_address(address) if address else None
+    member: Any = topology.get_server_by_address(address) if address else None
     if member is None or not (member.pool.conns and member.description.is_server_type_known):
         likely = address or reader.description.primary or ("", 0)
         member = await _in_background(client, log_in(), likely, timeout_s)

@@ -55,7 +55,7 @@ def _name_of(waiter: Waiter, outcome: WaitAnswer | Exception | None, now_s: floa
     query = waiter.query
     if isinstance(outcome, WaitAnswer):
         if outcome.outcome is not WaitOutcome.TIMED_OUT:
-            return outcome.outcome.value
+            return str(outcome.outcome.value)
         return "" if query.continues else "timed_out" if query.timeout_s else "polled"
     if isinstance(outcome, errors.RendezvousError):
         return "" if "cut_off" in outcome.details else outcome.code
