@@ -107,7 +107,7 @@ QUICK = {
         May("time_out", "c"),
         non_voters="c",
     ),
-    "five-election": Model("abcde", First("campaign", "c", among="cde"), May("read", "abd")),  # codespell:ignore
+    "five-election": Model("abcde", First("campaign", "c", among="cde"), May("read", "bad")),
     "unverified-entry": Model(
         "abc",
         First("write", "a", among="ad"),
