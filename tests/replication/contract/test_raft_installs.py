@@ -13,6 +13,7 @@ import pytest
 from contract_cluster import CLOCK
 from replicator_contract import branch
 
+from chaos.benches.fake_clock import FakeClock
 from chaos.benches.raft_bench import BenchDisk, BenchMember, BenchStore, RaftBench
 from rendezvous_raft.core import snapshot
 from rendezvous_raft.core.machine import StateMachine
@@ -66,7 +67,7 @@ class Install:
 class Bench:
     """`Snapshots` between the rules of a follower and a store that has no disk."""
 
-    def __init__(self, last_index: int = 3) -> None:
+    def __init__(self, last_index: int = 3, clock: Any = CLOCK) -> None:
         self.answers: list[tuple[int, int]] = []
         self.installs: list[Install] = []
         self.halted: list[str] = []
@@ -93,7 +94,7 @@ class Bench:
         self.snapshots = Snapshots(
             cast("DurableLog", store),
             self.replica,
-            CLOCK,
+            clock,
             SilentEngineObserver(),
             DEFAULT_POLICY,
             Condition(),
@@ -254,6 +255,24 @@ async def test_without_room_it_waits_for_another_try() -> None:
     bench.installs[2].finished.set_result(SimpleNamespace(index=9, term=2, rows=_rows(), path=PATH))
     await bench.snapshots.close()
     assert bench.restarted == [(9, 2, MEMBERSHIP)]
+
+
+@pytest.mark.parametrize("fills_at_the_end", [False, True])
+async def test_a_full_disk_does_not_make_a_large_transfer_start_over_at_once(fills_at_the_end):
+    bench, half = Bench(clock=(clock := FakeClock())), bytes(2**22)
+    bench.receive(0, half, size=2**23)
+    bench.installs[0].full = not fills_at_the_end
+    bench.receive(len(half), half, size=2**23)
+    if fills_at_the_end:
+        bench.installs[0].finished.set_exception(DiskFull("full"))
+    await bench.snapshots.close()
+
+    clock.advance(3)
+    bench.receive(0, b"abc", size=2**23)
+    assert bench.answers == [(len(half), 0)]
+    clock.advance(6)
+    bench.receive(0, b"abc", size=2**23)
+    assert bench.answers == [(len(half), 0), (3, 0)]
 
 
 async def test_a_damaged_one_is_refused_and_can_come_again() -> None:
