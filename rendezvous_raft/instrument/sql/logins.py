@@ -5,7 +5,8 @@ login because it is full, the process closes all its twins there, and repeats th
 may also belong to other processes, which notice a full server within `room.CHECK_S`.
 
 A server that stays full for longer is not full because of us. The application then gets the
-driver's error, and its next logins fail without a delay.
+driver's error, and its next logins fail without a delay. That lasts only while the refusals
+continue, because other processes open twins again as soon as the server has room.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ PAUSES_S = (0.05, 0.2, 0.5, 0.75, 1.0, 1.5)
 """The pauses between the attempts of a refused login."""
 INTERRUPT_S = 0.7
 """When a login has waited so long, the process also gives up the queries that its twins run."""
-FULL_S = 30.0
-"""How long a process repeats no login after all attempts have failed, unless it has twins there."""
+FULL_S = 2.0
+"""After all attempts have failed, how long each refusal shows that the server is still full."""
+WARNING_S = 30.0
+"""The shortest interval between two warnings."""
 
 Servers = Callable[[], Iterable[Address]]
 """Returns where a login goes. Most logins never need to know."""
@@ -55,10 +58,14 @@ async def log_in(
         attempt = 0
         while True:
             try:
-                return await connect() if is_async else connect()
+                connection = await connect() if is_async else connect()
             except Exception as error:
                 if not (is_full(error) and _make_room(owner, _places(servers), attempt)):
                     raise
+            else:
+                if full_until_s := owner.primaries.full_until_s:
+                    full_until_s.pop(_places(servers), None)
+                return connection
             await resolved(
                 (clock.sleep_async if is_async else sleep or time.sleep)(PAUSES_S[attempt])
             )
@@ -91,15 +98,17 @@ def _make_room(owner: Owner, places: frozenset[str], attempt: int) -> bool:
         return False
     interrupts = sum(PAUSES_S[:attempt]) >= INTERRUPT_S
     had_twins = twins.vacate(places, PAUSES_S[attempt], interrupts=interrupts)
+    if is_still_full := now_s < known.full_until_s.get(places, 0.0):
+        known.full_until_s[places] = now_s + FULL_S
     others_may_have_twins = (
         any(rule.when_late == "primary" or rule.fresh for rule in owner.rules)
         and not owner.reader.observes
-        and now_s >= known.full_until_s.get(places, 0.0)
+        and not is_still_full
     )
     if not (attempt or had_twins or others_may_have_twins):
         return False
     if now_s >= known.next_warning_s:
-        known.next_warning_s = now_s + FULL_S
+        known.next_warning_s = now_s + WARNING_S
         _log.warning(
             "%s has no connection left for the application. Rendezvous closes its own connections"
             " there, and repeats the login for up to %g s. Raise the server's connection limit",

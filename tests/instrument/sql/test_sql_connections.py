@@ -157,8 +157,9 @@ def test_a_slow_fallback_gives_its_connection_to_a_login(rig, account, patient, 
 @using(BOTH)
 def test_a_server_that_is_full_without_us_delays_only_one_login(rig, account, monkeypatch):
     monkeypatch.setattr(logins, "PAUSES_S", (0.0, 0.0))
+    monkeypatch.setattr(logins, "FULL_S", 240.0)
     proxy = rig.enter_context(Proxy(account.primary))
-    account.connect(LIMIT)
+    first, *_ = account.connect(LIMIT)
 
     def refusal(url=proxy.url):
         before = proxy.connections
@@ -170,6 +171,12 @@ def test_a_server_that_is_full_without_us_delays_only_one_login(rig, account, mo
     instrument(rig)
     assert refusal(proxy.url.replace(account.name, "nobody"))[1] == 1
     assert [refusal(), refusal()] == [(plain, 3), (plain, 1)]
+
+    # Once the server has had room, the twins of other processes may be what fills it.
+    first.close()
+    until_sync(lambda: account.connections() < LIMIT)
+    rig.connect(url=proxy.url)
+    assert refusal() == (plain, 3)
 
 
 @using(MAPPERS)
