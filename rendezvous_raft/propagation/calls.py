@@ -27,12 +27,12 @@ from rendezvous_raft.context import (
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
-from rendezvous_raft.propagation.headers import RequestSize
 from rendezvous_raft.system import Logger
 from rendezvous_raft.system.clock import monotonic
 
 if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
+    from rendezvous_raft.propagation.headers import RequestSize
 
 Headers = Mapping[str, object] | Iterable[tuple[str | bytes, object]]
 RequestStarter = Callable[[], AbstractContextManager[object]]
@@ -322,7 +322,7 @@ class IncomingCall:
         is_secure: bool,
         method: str,
         own: Iterable[tuple[str, str]],
-        measure: Callable[[], RequestSize] = RequestSize,
+        measure: Callable[[], RequestSize],
     ) -> list[tuple[str, str]]:
         """Returns the cookie and the token if a user's request has written. See `http_headers`."""
         session = self.session
