@@ -92,8 +92,11 @@ class Outbound(asyncio.Protocol):
             configure_tcp(transport, silence_s)
             return
         tcp = await self._connect_tcp(asyncio.Protocol, host, port)
-        self._tcp = tcp
         self.reached = True
+        if tcp.is_closing():
+            # `start_tls` would not notice that, and would wait for its timeout.
+            raise ConnectionResetError
+        self._tcp = tcp
         configure_tcp(tcp, silence_s)
         # TCP and TLS are opened in two steps, because `waiting_bytes` needs both transports.
         self._transport = await loop.start_tls(
