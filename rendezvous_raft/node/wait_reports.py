@@ -20,6 +20,10 @@ RETURN_S = 1.0
 """A call that arrives this soon after an unfinished wait of its request continues that wait."""
 UNFINISHED_MAX = 4_096
 """Waits whose start the node remembers. A forgotten wait reports only its last call's duration."""
+_GRANTED: dict[WaitOutcome, str] = {
+    one: one.value for one in WaitOutcome if one is not WaitOutcome.TIMED_OUT
+}
+"""The labels of granted waits. Reading an enum's members and values is slow in Python 3.11."""
 
 
 class WaitReports:
@@ -54,8 +58,8 @@ def _name_of(waiter: Waiter, outcome: WaitAnswer | Exception | None, now_s: floa
     """Returns the label of an outcome. Empty if the caller will continue the wait."""
     query = waiter.query
     if isinstance(outcome, WaitAnswer):
-        if outcome.outcome is not WaitOutcome.TIMED_OUT:
-            return str(outcome.outcome.value)
+        if name := _GRANTED.get(outcome.outcome):
+            return name
         return "" if query.continues else "timed_out" if query.timeout_s else "polled"
     if isinstance(outcome, errors.RendezvousError):
         return "" if "cut_off" in outcome.details else outcome.code
