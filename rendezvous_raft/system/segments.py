@@ -61,7 +61,8 @@ async def connect(factory: Callable[[], asyncio.Protocol], ip: str, port: int) -
     try:
         return (await asyncio.shield(wrapping))[0]
     except asyncio.CancelledError:
-        (await asyncio.shield(wrapping))[0].abort()
+        with suppress(OSError):  # the caller must see the cancellation
+            (await asyncio.shield(wrapping))[0].abort()
         raise
 
 

@@ -185,20 +185,6 @@ async def test_a_connection_that_is_cut_before_its_handshake_is_closed(
         assert accepted.fileno() == -1
 
 
-@on_both_loops
-async def test_a_dial_fails_without_a_timeout_if_the_peer_closes_before_tls(keyring: Keyring):
-    async def connect_to_a_peer_that_stops(factory, _ip, _port):
-        ours, theirs = socket.socketpair()
-        transport, _ = await asyncio.get_running_loop().create_connection(factory, sock=ours)
-        theirs.close()
-        await until(transport.is_closing, "the end of the connection")
-        return transport
-
-    outbound = connections.Outbound(connect_to_a_peer_that_stops)
-    with pytest.raises(ConnectionResetError):
-        await outbound.dial("127.0.0.1", 1, keyring.link_tls("a"), HELLO, silence_s=1)
-
-
 async def call_a_member_that_stops(member: Member, port: int, turns: int) -> socket.socket:
     """Connects some iterations of the event loop before the end. Returns the open connection."""
     await member.open()

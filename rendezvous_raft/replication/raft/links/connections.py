@@ -76,8 +76,8 @@ class Outbound(asyncio.Protocol):
         """
         async with asyncio.timeout(GREETING_TIMEOUT_S):
             await self._connect(host, port, tls, silence_s)
-            if self._transport is None:
-                raise ConnectionError("the connection closed at once")
+            if self._transport is None or self.closed.done():
+                raise ConnectionResetError  # uvloop raises RuntimeError for a write after the end
             if tls is not None and (name := tls.peer_of(self._transport)) != greeting["to"]:
                 raise FrameError(f"{name!r} answers at {host}, not {greeting['to']!r}")
             self._transport.write(encode_frame(greeting))
