@@ -181,7 +181,7 @@ class Diagnosis:
                 if regions
                 else suggestion(self._route.service, self._announced)
             )
-            detail = f"no monitor has announced this {'region' if regions else 'service'}{hint}"
+            detail = f"no monitor has subscribed to this {'region' if regions else 'service'}{hint}"
             findings.append(Finding("failed", subject, detail, f"check the name; {START_MONITOR}"))
         elif is_sent and self._monitored and all(one.result != "failed" for one in findings):
             findings.append(await self._wait(region, subject))
@@ -261,6 +261,6 @@ async def check_access(watch: WatchConfig) -> list[Finding]:
 def _explain(subject: str, error: Exception, kind: str) -> Finding:
     """Names the cause of a probe's error."""
     text = str(error) or f"no answer within {ANSWER_TIMEOUT_S:g} s"
-    listed = "the rights that the guide in docs/datastores lists"
+    listed = "the privileges that the guide in docs/datastores lists"
     rights = DATABASES[kind].reader_rights if kind in DATABASES else listed
     return explain(subject, text, rights=rights, create=creation_command(kind, for_cluster=True))

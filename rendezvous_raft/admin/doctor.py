@@ -102,7 +102,7 @@ def _read_rules(
     for kind, rule in rules:
         probes = {one.probe.kind for one in _watches_of(rule.service, rule.tag, watches)}
         if kind and (others := (probes & DATASTORES.keys()) - {kind}):
-            detail = f"its rule is for {kind}, but its monitor looks into {min(others)}"
+            detail = f"its rule is for {kind}, but its monitor watches {min(others)}"
             findings.append(Finding("failed", rule.service, detail))
     services = {rule.service for _, rule in rules}
     for service in sorted({watch.service for watch in watches} - services):

@@ -37,7 +37,7 @@ _CAUSES = (
     (
         r"certificate verify failed",
         "the server's certificate is not accepted",
-        "name the file of the provider's authority in the URL, and the host of the certificate",
+        "name the provider's CA file in the URL, and the host of the certificate",
     ),
     (
         r"is a replica|read.only|not primary|not master",

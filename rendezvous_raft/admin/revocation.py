@@ -44,5 +44,5 @@ def revoke(
             )
         return signing, numbers, signing.revoke(numbers, crl)
     except (ValueError, OSError) as error:
-        next_step = "correct the file, or name the directory of its authority with --out"
+        next_step = "correct the file, or name the directory of its CA with --out"
         raise OperationFailed(str(error), next_step=next_step, effect=_UNCHANGED) from None

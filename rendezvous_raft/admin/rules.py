@@ -350,4 +350,4 @@ def _advice_for_rule(
         listed = as_toml(_patterns(servers))
         yield f"covers servers that no monitor watches: set `servers = {listed}`"
     if "when_late" not in rule:
-        yield 'waits for a late replica; to read the primary instead, add `when_late = "primary"`'
+        yield 'waits for a lagging replica; for primary fallback, add `when_late = "primary"`'

@@ -86,11 +86,11 @@ class Trial:
             ) as database:
                 database.refuse_replica()
                 database.protect_subscribers(self._ready_slots(), creates=True)
-                effect = "the table of the markers may exist; no file was written"
+                effect = "the marker table may exist; no file was written"
                 database.prepare()
                 return database.find_risks()
         except ProbeError as error:
-            why = self._explain(error, f"the right to create {MARKER_TABLE}")
+            why = self._explain(error, f"the privilege to create {MARKER_TABLE}")
             raise OperationFailed(why.detail, next_step=why.next or AGAIN, effect=effect) from None
 
     def prove_pairs(self) -> tuple[list[list[str]], list[str]]:

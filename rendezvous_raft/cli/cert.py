@@ -251,7 +251,7 @@ def _print_created(
         for one in issued
     )
     session.print_answer(fields, Table(("kind", "name", "certificate", "key", "until"), rows))
-    done = "created the authority" if signing.created else "used the existing authority"
+    done = "created the CA" if signing.created else "used the existing CA"
     session.note(f"{done} {signing.file} of cluster {signing.cluster_id!r}")
     for line in next_steps(signing, issued):
         session.note(line)

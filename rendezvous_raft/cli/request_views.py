@@ -38,7 +38,7 @@ VERDICT_TEXTS = {
     Verdict.OTHER_TAG: "another tag (S2)",
     Verdict.OTHER_REGION: "not open in this region (S3)",
     Verdict.OWN_ZONE: "the reader's own zone (S4)",
-    Verdict.ZONE_WAITS: "in a greater zone, which waits itself (S5)",
+    Verdict.ZONE_WAITS: "its zone also waits; ignored to avoid a deadlock (S5)",
     Verdict.SERVICE_WAITS: "its service waits for the reader's service (S5)",
     Verdict.RELEASED_EARLY: "being closed, not committed yet (R6)",
 }

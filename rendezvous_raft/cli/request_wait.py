@@ -339,7 +339,7 @@ class Explainer:
             WaitOutcome.TIMED_OUT: f"timed out after {blocked}: a read may be inconsistent now",
         }[result.outcome]
         if result.outcome is WaitOutcome.BLOCKED and not result.prevented_inconsistency:
-            text = f"released after {blocked}: the open branches belong to waits for this one"
+            text = f"released after {blocked}: ignored open branches to avoid a deadlock"
         if result.expired and not result.unregistered_branches:
             text = "not blocked: the request has expired with all of its branches closed"
         for branch_id in result.unregistered_branches:

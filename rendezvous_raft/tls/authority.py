@@ -155,7 +155,7 @@ class Authority:
         found = authority_cluster(facts.identities)
         if not facts.is_authority or found is None:
             raise CertificateError(
-                f"{file}: `rendezvous cert create` did not make this authority and cannot use it"
+                f"{file}: `rendezvous cert create` did not make this CA and cannot use it"
             )
         if cluster_id is not None and cluster_id != found:
             raise CertificateError(f"{file}: signs for the cluster {found!r}, not {cluster_id!r}")
@@ -243,12 +243,12 @@ class Authority:
         """
         (facts, *_) = read_certificates(file)
         if facts.is_authority:
-            raise CertificateError(f"{file}: is an authority, which a list cannot revoke")
+            raise CertificateError(f"{file}: is a CA, which a revocation list cannot revoke")
         try:
             found = x509.load_pem_x509_certificate(file.read_bytes())
             found.verify_directly_issued_by(self._certificate)
         except (ValueError, TypeError, InvalidSignature) as error:
-            raise CertificateError(f"{file}: the authority {self.file} did not sign it") from error
+            raise CertificateError(f"{file}: the CA {self.file} did not sign it") from error
         return found.serial_number
 
     def revoke(self, serials: Sequence[int], file: Path | None = None) -> frozenset[int]:

@@ -156,7 +156,7 @@ def _check(
 ) -> None:
     issuer = found.issuer.rfc4514_string()
     if not any(is_signed_by(found, authority) for authority in authorities):
-        raise ValueError(f"no authority in {where} has signed the list of {issuer!r}")
+        raise ValueError(f"no CA in {where} has signed the list of {issuer!r}")
     for extension in found.extensions:
         value = extension.value
         is_direct = isinstance(value, x509.IssuingDistributionPoint) and not value.indirect_crl

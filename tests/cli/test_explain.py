@@ -95,7 +95,7 @@ def test_what_is_left_out_is_named_with_its_rule(invoke: Invoke, blocked: FakeCl
         Verdict.OTHER_TAG: "another tag (S2), zone z",
         Verdict.OTHER_REGION: "not open in this region (S3), zone z",
         Verdict.OWN_ZONE: "the reader's own zone (S4), zone z",
-        Verdict.ZONE_WAITS: "in a greater zone, which waits itself (S5), zone z",
+        Verdict.ZONE_WAITS: "its zone also waits; ignored to avoid a deadlock (S5), zone z",
         Verdict.SERVICE_WAITS: "its service waits for the reader's service (S5), zone z",
         Verdict.RELEASED_EARLY: "being closed, not committed yet (R6), zone z",
     }.items():

@@ -245,9 +245,9 @@ async def test_wrong_names_users_and_monitors_are_named(store, monkeypatch):
         await command("doctor")  # a new cluster needs longer than the second that `faults` allows
         for right, wrong, message in [
             ('"sessions"', '"session"', "did you mean sessions?"),
-            ('"local"', '"eu"', "announced this region, only local"),
+            ('"local"', '"eu"', "subscribed to this region, only local"),
             ("/0", "/1", "so writes are not tracked"),
-            ("[[redis]]", "[[mongodb]]", "its monitor looks into redis"),
+            ("[[redis]]", "[[mongodb]]", "its monitor watches redis"),
         ]:
             RULES.write_text(rules.replace(right, wrong))
             assert message in await faults()
@@ -442,7 +442,7 @@ async def test_doctor_runs_all_steps_with_each_library(store, monkeypatch):
     assert [line.startswith("ok") and libraries in line for line in lines[:3]] == [True] * 3, lines
     moved = libraries if store.name == "postgres" else "django+pymysql"
     assert lines[3].startswith("ok")
-    assert f"moves to the primary [{moved}]" in lines[3]
+    assert f"falls back to the primary [{moved}]" in lines[3]
     warnings = [bool(re.match(r"warning.*REPEATABLE READ.*\[sqlalchemy", one)) for one in lines[4:]]
     assert warnings == ([] if store.name == "postgres" else [True]), lines
 
@@ -462,14 +462,14 @@ async def test_doctor_warns_of_a_default_isolation_at_which_no_read_moves(store,
 async def test_doctor_says_what_follows_from_refused_functions(store, monkeypatch):
     monkeypatch.setattr(report, "MAPPERS", ("django",))
     urls = await as_application(store)
-    assert "moves to the primary [django+psycopg]" in await command("doctor", *urls)
+    assert "falls back to the primary [django+psycopg]" in await command("doctor", *urls)
     functions = "set_config, txid_current_snapshot"  # only moves and checkpoints need them
     await administer(store, f"REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC")
     RULES.write_text(RULES.read_text().replace("timeout = 5", "timeout = 0.2"))
     lines = (await command("doctor", *urls, status=1)).splitlines()[2:]
     assert [line.split()[0] for line in lines] == ["ok", "ok", "failed", "warning"], lines
-    assert "gets no checkpoint; unless it moves, it may be stale" in lines[2]
-    assert "cannot move, so it waits for up to 0.2 s" in lines[3]
+    assert "gets no checkpoint; without primary fallback, it may be stale" in lines[2]
+    assert "cannot fall back to the primary, so it waits for up to 0.2 s" in lines[3]
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
@@ -532,7 +532,7 @@ async def test_doctor_moves_a_read_within_a_replica_set(store):
     primary, replica = urls_of(store)
     url = primary.replace("//", f"//{replica.split('/')[2]},")
     await command(*STANDALONE, url)
-    assert "moves to the primary" in await command("doctor", "--timeout", "60", url)
+    assert "falls back to the primary" in await command("doctor", "--timeout", "60", url)
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)

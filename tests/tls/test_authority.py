@@ -202,5 +202,5 @@ def test_an_authority_from_another_tool_is_refused(tmp_path: Path) -> None:
     other = trustme.CA()
     (tmp_path / "ca.pem").write_bytes(other.cert_pem.bytes())
     (tmp_path / "ca-key.pem").write_bytes(other.private_key_pem.bytes())
-    with pytest.raises(CertificateError, match="did not make this authority"):
+    with pytest.raises(CertificateError, match="did not make this CA"):
         Authority.open(tmp_path, cluster_id="c")

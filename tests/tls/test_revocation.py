@@ -135,7 +135,7 @@ def test_an_old_list_in_der_counts_but_a_delta_does_not(ours):
 def test_an_authority_revokes_only_its_own_and_overwrites_no_other_file(ours, other):
     with pytest.raises(CertificateError, match="did not sign"):
         ours.serial_of(other.directory / "a.pem")
-    with pytest.raises(CertificateError, match="is an authority"):
+    with pytest.raises(CertificateError, match="is a CA"):
         ours.serial_of(ours.file)
     before = ours.file.read_bytes()
     with pytest.raises(CertificateError, match="not a complete revocation list"):

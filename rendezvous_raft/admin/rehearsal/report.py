@@ -34,7 +34,7 @@ _SUCCESSES = {
     Step.WRITE: "wrote a marker on {}",
     Step.LOOK: "the marker is on {}, and reads there wait for a missing one",
     Step.CHECKPOINT: "a fresh read of {} gets its checkpoint",
-    Step.MOVE: "a late read of {} moves to the primary",
+    Step.MOVE: "if {} lags, a read falls back to the primary",
 }
 
 
@@ -123,28 +123,28 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     server, service = servers[number], rule.service
     is_shared = any(one.name == server.name and one.user != server.user for one in servers)
     name = f"{server.name} as {server.user}" if is_shared else server.name
-    ending = "may be stale, and is counted"
+    ending = "may be stale, and increments rendezvous_reads_without_evidence_total"
     if rule.on_timeout == "raise":
         ending = "raises, unless [[receive]] lets it proceed"
     waits = f"waits for up to {rule.timeout:g} s, and then {ending}"
     if verdict is Verdict.WORKS:
         return Finding("ok", service, _SUCCESSES[step].format(name))
     if verdict is Verdict.WAITS:
-        return Finding("ok", service, f"a late read of {name} {waits}")
+        return Finding("ok", service, f"if {name} lags, a read {waits}")
     if verdict is Verdict.LATE:
         return not_arrived(service, name, timeout_s)
     if verdict is Verdict.ONLY_WRITERS:
         detail = (
-            f"a late read of {name} moves only in a process whose earlier write has arrived there;"
-            " elsewhere, it"
+            f"if {name} lags, a read falls back to the primary only in a process whose earlier"
+            " write has reached that replica; elsewhere, it"
         )
         pair = json.dumps([servers[0].address, server.address])
         advice = f"add `pairs = [{pair}]` to the rule, or extend its list"
         return Finding("warning", service, f"{detail} {waits}", advice)
     if verdict is Verdict.ONLY_READ_COMMITTED:
         detail = (
-            f"a late read of {name} moves to the primary only at READ COMMITTED; at {cause}, the"
-            " default there, it"
+            f"if {name} lags, a read falls back to the primary only at READ COMMITTED;"
+            f" at {cause}, the default there, it"
         )
         advice = 'give the replica\'s engine isolation_level="READ COMMITTED", unless it has that'
         return Finding("warning", service, f"{detail} {waits}", advice)
@@ -158,8 +158,10 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         Step.CONNECT: "a library was not tried, which matters only if the application uses it",
         Step.WRITE: f"writes to {name} are not protected, so later reads can miss them",
         Step.LOOK: f"reads of {name} are not protected",
-        Step.CHECKPOINT: f"a fresh read of {name} gets no checkpoint; unless it moves, it {ending}",
-        Step.MOVE: f"a late read of {name} cannot move, so it {waits}",
+        Step.CHECKPOINT: (
+            f"a fresh read of {name} gets no checkpoint; without primary fallback, it {ending}"
+        ),
+        Step.MOVE: f"if {name} lags, a read cannot fall back to the primary, so it {waits}",
         Step.FINISH: "the remaining steps were not tried",
     }[step]
     is_optional = step in {Step.CONNECT, Step.MOVE} or (step is Step.CHECKPOINT and not rule.fresh)

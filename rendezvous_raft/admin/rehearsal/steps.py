@@ -229,7 +229,7 @@ class Rehearsal:
         before = reads_without_evidence()
         yield
         if reads_without_evidence() != before:
-            raise self._fault("the call is counted as one without evidence")
+            raise self._fault("the call incremented rendezvous_reads_without_evidence_total")
 
     def _marker_of_write(self, client: Client) -> tuple[str, str]:
         """Writes in a new request. Returns the marker that its context names, and the origin."""

@@ -9,8 +9,8 @@
 Both parts of a request run in parallel, so the message can overtake the post. Each service has a
 branch for its own work, open in its own region. The post has one more, which monitors close.
 
-Only one call to Rendezvous ever blocks a request: the wait before the read. `docs/zones.md` walks
-through this file. Everything about `trace` serves the measurements.
+Only one call to Rendezvous ever blocks a request: the wait before the read. `docs/zones.md` shows
+the patterns. Everything about `trace` serves the measurements.
 """
 
 from __future__ import annotations
