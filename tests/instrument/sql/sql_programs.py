@@ -40,7 +40,7 @@ POSTGRES = [f"WITH changed AS ({BUMP} RETURNING 1) SELECT 1", "SET LOCAL work_me
 MYSQL = ["SET autocommit = 1", "SET autocommit = 0", "INSERT IGNORE INTO items VALUES (1, 5)"]
 
 # What a session keeps from one statement to the next: the statements that set it, and those that
-# show it. docs/datastores/sql.md has the list.
+# show it. docs/datastores/sql-sessions.md lists what our statements do change.
 POSTGRES_STATE = {
     "settings and the role": (
         ["SET work_mem = '7MB'; BEGIN", "SET LOCAL work_mem = '6MB'", "SET ROLE staff; BEGIN"],
