@@ -1,4 +1,4 @@
-"""What docs/zones.md says of compose-post, with a real node. HTTP and RabbitMQ are stand-ins."""
+"""The compose-post service, with a real node. HTTP and RabbitMQ are stand-ins."""
 
 from __future__ import annotations
 
