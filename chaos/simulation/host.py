@@ -227,6 +227,8 @@ class Process:
     is_open: bool = False
     member: Any = None
     """The Raft member that the judge knows. A directory without a seat has none."""
+    revision: int = 0
+    """The newest revision that callers could read."""
 
     @property
     def raft(self) -> Any:
@@ -446,7 +448,7 @@ class Host:
                 self._became_member(self.process)  # it applies its stored log while it opens
             self._report_commits()
             answers: list[list[Applied]] = []
-            listener = replica._listener  # noqa: SLF001
+            listener = replica._publish  # noqa: SLF001
 
             def listen(batch: Sequence[Applied]) -> None:
                 answers.append(list(batch))
@@ -454,11 +456,11 @@ class Host:
                 self._check_version(replica.machine, batch)
                 judge.applied(self.record, raft.last_applied + 1, answers[0], replica.machine)
 
-            replica._listener = listen  # noqa: SLF001
+            replica._publish = listen  # type: ignore[method-assign,assignment]  # noqa: SLF001
             try:
                 return apply_entry(encoded, commits)
             finally:
-                replica._listener = listener  # noqa: SLF001
+                replica._publish = listener  # type: ignore[method-assign]  # noqa: SLF001
 
         replica.apply_entry = apply_and_report  # type: ignore[method-assign]
 
@@ -540,7 +542,7 @@ class Host:
         )
         self.disk.recovered(term, voted_for, base, terms)
         if base > 1:
-            env.judge.restored(self.record, base, process.engine.state)
+            env.judge.restored(self.record, base, process.engine._replica.machine)  # noqa: SLF001
 
     def _lost_seat(self, process: Process) -> None:
         """Handles that the engine gave its directory a new number. It kept the log."""
@@ -755,6 +757,13 @@ class Host:
         process = self.process
         if process is None or not process.is_open:
             return
+        before, process.revision = process.revision, process.engine.state.revision
+        if process.revision != before:
+            self._env.judge.check(
+                "the state never goes back",
+                process.revision > before,
+                f"{self.name} shows callers revision {process.revision} after {before}",
+            )
         if process.is_member and process.member is not process.raft:
             self._lost_seat(process)
         if process.raft is None:

@@ -34,6 +34,9 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
     ) -> None:
         self.kind = machine
         self.machine = machine.empty()
+        """The state to which entries are applied."""
+        self.visible = self.machine
+        """The state that callers read. It differs from `machine` only during a replay."""
         self._origin = origin
         self._clock = clock
         self._listener: Callable[[Sequence[ResultT]], None] = lambda _batch: None
@@ -69,21 +72,37 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
         else:
             entry = read_entry(encoded, self.kind.decode_command)
         answers = self.kind.apply(self.machine, entry.commands)
-        self._listener(answers)
+        self._publish(answers)
         if commits is not None and entry.origin == self._origin:
             commits.applied(entry.sequence, answers)
         self._wake_waiters()
         return len(answers)
 
     def replace(self, machine: MachineT) -> None:
-        """Replaces the state by that of a snapshot."""
+        """Replaces the state by that of a snapshot.
+
+        A node that rejoins its cluster loads an older snapshot, and replays its log. Callers keep
+        the newer state until the replay reaches it. In the older state, a blocked wait would not
+        find its open branch, and would be granted.
+        """
         self.machine = machine
-        self._state_replaced()
+        self._show_if_caught_up()
         self._wake_waiters()
+
+    def _publish(self, answers: Sequence[ResultT]) -> None:
+        if self.visible is self.machine:
+            self._listener(answers)
+        else:
+            self._show_if_caught_up()
+
+    def _show_if_caught_up(self) -> None:
+        if self.machine.revision >= self.visible.revision:
+            self.visible = self.machine
+            self._state_replaced()
 
     async def wait_applied(self, revision: Revision, deadline_s: float) -> None:
         """See `Replicator.wait_applied`."""
-        if self.machine.revision >= revision:
+        if self.visible.revision >= revision:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiter = (revision, future)
@@ -94,8 +113,8 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
         except TimeoutError:
             raise errors.DeadlineExceeded(
                 f"revision {revision} did not reach this node in time; it has revision"
-                f" {self.machine.revision}, and nothing was changed",
-                revision=self.machine.revision,
+                f" {self.visible.revision}, and nothing was changed",
+                revision=self.visible.revision,
             ) from None
         finally:
             # A waiter that was woken has left the list, and a search would take long.
@@ -105,7 +124,7 @@ class Replica(Generic[MachineT, CommandT, ResultT]):
     def _wake_waiters(self) -> None:
         if not self._revision_waiters:
             return
-        revision = self.machine.revision
+        revision = self.visible.revision
         still = []
         for waiter in self._revision_waiters:
             if waiter[0] > revision:

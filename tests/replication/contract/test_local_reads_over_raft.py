@@ -176,3 +176,26 @@ async def test_a_leader_sends_itself_nothing(cluster: RaftCluster) -> None:
     await leader.propose(opening("b1"), deadline_s=soon_s())
     assert await node.check(Freshness(Consistency.LINEARIZABLE)) is Status.OPEN
     assert node.asked() == ({}, Counter())
+
+
+@pytest.mark.parametrize("snapshot", ["without the request", "without the open branch"])
+async def test_a_wait_stays_blocked_while_its_node_replays_the_log_to_rejoin(cluster, snapshot):
+    leader, engine = await cluster.leader(), (await cluster.followers())[0]
+    follower = Follower(engine, leader.status().name)
+    await leader.propose(opening("visible"), deadline_s=soon_s())
+    await leader.propose(closing("visible"), deadline_s=soon_s())
+    await cluster.converged()
+    if snapshot == "without the open branch":
+        await engine.take_snapshot()
+    applied = await leader.propose(opening("late"), deadline_s=soon_s())
+    await cluster.converged()
+    wait = asyncio.create_task(follower.wait(Freshness(Consistency.SESSION, applied.revision)))
+    await until(lambda: follower.node.statistics().waits_in_progress == 1, "a blocked wait")
+
+    engine.lost_seat("a member has heard from a copy of this data directory")
+    later = await leader.propose(opening("other", RequestId("r2")), deadline_s=soon_s())
+    await engine.wait_applied(later.revision, deadline_s=soon_s())
+
+    assert not wait.done(), wait.result()
+    await leader.propose(closing("late"), deadline_s=soon_s())
+    assert await wait is WaitOutcome.BLOCKED

@@ -1,5 +1,7 @@
 """A member dials its peer again, however an attempt ends."""
 
+from __future__ import annotations
+
 import asyncio
 import socket
 import struct
