@@ -95,6 +95,15 @@ def design_links(tree: Tree) -> Iterator[Finding]:
                     yield Finding(source.path, number, f"{target!r}: move the facts to docs/")
 
 
+def open_fences(tree: Tree) -> Iterator[Finding]:
+    """Every code block ends. Otherwise the rest of its page renders as code."""
+    for source in tree.sources:
+        if source.path.endswith(".md"):
+            for number, line in enumerate(_without_fences(source.text).splitlines(), 1):
+                if line.startswith(("```", "~~~")):
+                    yield Finding(source.path, number, "this code block has no end")
+
+
 def _without_fences(text: str) -> str:
     # Line ends stay, so that line numbers stay.
     return FENCE.sub(lambda match: "\n" * match[0].count("\n"), text)
