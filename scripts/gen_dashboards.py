@@ -612,7 +612,7 @@ NODE = Dashboard(
         Panel(
             "Calls rejected because of a limit",
             "ops",
-            "A line at 0 is good. docs/configuration.md explains each limit.",
+            "A line at 0 is good. See Limits in docs/configuration.md.",
             faults("{{limit}}", rate("limits_exceeded_total", "limit")),
         ),
         Panel(
