@@ -29,7 +29,7 @@ from weakref import ref
 
 from rendezvous_raft import context
 from rendezvous_raft.context import Session, current_session, use_session
-from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import arrivals, uncovered
 from rendezvous_raft.instrument.freshness import fresh
 from rendezvous_raft.instrument.patcher import Always, Hook, Library, LibraryPatcher
@@ -154,17 +154,24 @@ def _encoded(*others: Session | None) -> str:
     """Returns the markers for a child. Its parent may wait for it within an open transaction."""
     sessions = [one for one in (*others, current_session()) if one is not None]
     markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
-    return Lineage(markers, sessions[0].unnamed).encode(MARKERS_BYTES_MAX) if markers else ""
+    if not markers:
+        return ""
+    is_cut = any(isinstance(one, LastingSession) and one.lacks_markers for one in sessions)
+    return Lineage(markers, (CUT_OFF,) if is_cut else sessions[0].unnamed).encode(MARKERS_BYTES_MAX)
 
 
 def _decoded(text: str, *, is_in_pool: bool = False) -> LastingSession:
-    markers, new_id = dict((Lineage.decode(text) or Lineage()).markers), arrivals.new_request_id
-    if not is_in_pool:
-        return LastingSession(new_id, markers, _serves_others, arrivals.has_received)
-    # The function is a script, even in the fork of a server. All functions share one allowance.
-    session = LastingSession(new_id, markers, lambda: False, lambda: False)
-    if isinstance(of_process := context.outside_session(), LastingSession):
-        session.allowances = of_process.allowances
+    lineage = Lineage.decode(text) or Lineage()
+    markers, new_id = dict(lineage.markers), arrivals.new_request_id
+    if is_in_pool:
+        # The function is a script, even in the fork of a server. All functions share one allowance.
+        session = LastingSession(new_id, markers, lambda: False, lambda: False)
+        if isinstance(of_process := context.outside_session(), LastingSession):
+            session.allowances = of_process.allowances
+    else:
+        session = LastingSession(new_id, markers, _serves_others, arrivals.has_received)
+    if CUT_OFF in lineage.unnamed:
+        session.note_overflow()
     return session
 
 

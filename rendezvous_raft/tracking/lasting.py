@@ -3,6 +3,7 @@
 Such code can run for weeks. So its session keeps nothing that grows or stays wrong:
 
 - It holds only markers, which belong to no request and no user. They expire, and have a limit.
+  Beyond the limit, its contexts say that they are incomplete, so their readers take a checkpoint.
 - It never talks to a cluster, like a standalone process.
 - Each context that leaves it begins a new request, so the receivers do not wait for each other.
 - Its reads may need the writes of anybody, so each takes a checkpoint or is counted. None fails.
@@ -14,13 +15,14 @@ import math
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from itertools import islice
 from typing import Any
 from weakref import WeakSet
 
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import FIRST_REVISION, RendezvousContext, Session
-from rendezvous_raft.context.lineage import Lineage
+from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousContext, Session
+from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking.sources import LOOK_MAX
 
@@ -82,10 +84,25 @@ class LastingSession(Session):
     def context(self) -> RendezvousContext:
         """The context of a new request, which follows the writes so far."""
         own = self.context_for_cookie()
-        revision = FIRST_REVISION if own.lineage else 0
-        return RendezvousContext(
-            self._new_id(), None, revision, own.unacknowledged, "", own.lineage
-        )
+        unacknowledged, lineage = own.unacknowledged, own.lineage
+        if self.lacks_markers:
+            unacknowledged = (UNCONFIRMED,)  # no node knows the missing writes either
+            lineage = replace(lineage or Lineage(), unnamed=(CUT_OFF,))
+        revision = FIRST_REVISION if lineage else 0
+        return RendezvousContext(self._new_id(), None, revision, unacknowledged, "", lineage)
+
+    @property
+    def lacks_markers(self) -> bool:
+        """Whether a marker has found no room, and would not have expired yet."""
+        lost_s = self._progress.lost_s
+        return lost_s is not None and clock.monotonic() < lost_s + LIFETIME_S
+
+    def note_overflow(self) -> None:
+        """Notes that a marker has found no room, here or on its way here."""
+        self._progress.lost_s = clock.monotonic()
+
+    def repair_since_s(self, prefix: str) -> None:
+        """Returns None: each read of this session takes its own checkpoint, or is counted."""
 
     def swept(self) -> LastingSession:
         """Returns this session, without the markers that have expired."""
@@ -114,6 +131,7 @@ class LastingSession(Session):
             super().name_marker(branch_id, origin, is_registered=is_registered, is_open=is_open)
             if len(self._progress.markers) > LOOK_MAX:
                 self.drop_markers(list(islice(self._progress.markers, 1)))
+                self.note_overflow()
 
     def learn(self, answer: RendezvousContext) -> None:
         """Adds the markers in a response or a result, whichever request it belongs to."""

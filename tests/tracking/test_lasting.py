@@ -6,10 +6,12 @@ from dataclasses import replace
 
 import pytest
 from support.process_state import run_in_fork
-from tracking_bench import HERE, STRICT, begin_write, context, request
+from tracking_bench import HERE, LENIENT, STRICT, Server, begin_write, context, request
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import use_session
+from rendezvous_raft.instrument.arrivals import Arrivals
+from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.tracking import blocks, starts, unprotected
 from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
 from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
@@ -75,6 +77,37 @@ def test_a_fresh_block_of_a_script_needs_one_checkpoint_for_all_reads(server, wo
 def test_the_oldest_marker_gives_way():
     session = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1)))
     assert next(iter(session.markers)) == "shop-1"
+
+
+def task_of(script):
+    with use_session(script):
+        return jobs.arrive(Arrivals(), jobs.fields_to_send())
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_a_task_waits_for_a_write_whose_marker_gave_way(world, node, has_cluster):
+    server = Server(world, node if has_cluster else None)
+    script, server.lag_s = lasting(server.write(lag_s=0.5)), 0.5
+    script.fresh_from_now().inherit({server.write(): HERE for _ in range(LOOK_MAX)})
+    assert server.read(task_of(script)) == ("read", 0.5)
+    assert len(server.checkpoints) == 1
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_such_a_task_is_counted_if_it_gets_no_checkpoint(world, node, has_cluster):
+    server = Server(world, node if has_cluster else None)
+    script = lasting(server.write(lag_s=9), *(server.write() for _ in range(LOOK_MAX)))
+    server.read(task_of(script), LENIENT, upstream=None)
+    assert (world.counted.total(), server.error) == (1, None)
+
+
+def test_contexts_are_complete_again_when_the_missing_marker_would_have_expired(world):
+    script = lasting(*(f"shop-{n}" for n in range(LOOK_MAX + 1))).swept()
+    world.sleep(599)
+    script.learn(script.context)  # A response repeats that the context was incomplete.
+    assert script.swept().context.lineage.unnamed
+    world.sleep(11)
+    assert script.swept().context.lineage is None
 
 
 def test_it_learns_from_the_response_of_any_request(world):

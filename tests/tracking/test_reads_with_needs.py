@@ -385,7 +385,9 @@ def test_a_short_wait_for_the_monitors_is_free(server, node, closes_in_s, left_s
 
 
 def test_the_primary_of_a_later_service_does_not_replace_the_node(server, node):
-    begin_write(session := request())[0].committed()
+    write, marker = begin_write(session := request())
+    write.committed()
+    node.add(marker, 0, locator=MARKED)
     node.add(new_id(), 0.3)
     assert server.read(session, witness=Witness("primary")) == ("read", 0.3)
 
@@ -452,7 +454,7 @@ def test_a_read_needs_more_unconfirmed_branches_than_one_call_can_name(server, n
     *early, late = sorted(server.write() for _ in range(REQUIRED_BRANCHES_MAX + 1))
     server.arrivals_s[late] = inf
     node.add(server.write(), 0.3, locator=MARKED)
-    assert server.read(request(**UNNAMED, unacknowledged=(*early, late))) == ("read", 0.3)
+    assert server.read(request(**UNNAMED, unacknowledged=(*early, late))) == TOO_LATE
     assert node.calls[0].required == early
 
 

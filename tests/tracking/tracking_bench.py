@@ -13,7 +13,7 @@ from support.process_state import forget
 
 from rendezvous_raft import RendezvousContext
 from rendezvous_raft.client.evidence import reads_without_evidence
-from rendezvous_raft.context import Session, use_session
+from rendezvous_raft.context import Session, current_session, use_session
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError
 from rendezvous_raft.instrument import Rule
@@ -207,7 +207,9 @@ class Node:
             cluster_identity="",
         )
 
-    def wait_request(self, *, services, timeout, required_branches=(), **options):
+    def wait_request(self, *, services, timeout, required_branches=None, **options):
+        if required_branches is None:  # as in the real clients
+            required_branches = session.unacknowledged if (session := current_session()) else ()
         self._note("wait", services=services, timeout=timeout, **options)
         if self.wait_error:
             raise self.wait_error
