@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_left
+from dataclasses import dataclass
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, TypeVar
 
@@ -102,17 +103,34 @@ class ByLabel(dict[str, MetricT]):
         return child
 
 
+@dataclass(slots=True)
+class _Tally:
+    """The increments of a counter since the last scrape. Only the event loop may change it."""
+
+    count: int = 0
+
+
 class MetricsRegistry:
     """Creates the metrics of one node or monitor process and renders them."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=True)
+        self._tallies: dict[Counter, _Tally] = {}
         self.recent = RecentOutcomes()
 
     @cached_property
-    def call_outcomes(self) -> CallOutcomes:
+    def call_outcomes(self) -> _OutcomeCounter:
         """The counter that all APIs of the process share."""
-        return CallOutcomes(self)
+        calls = self.counter(
+            "calls",
+            "Calls by outcome: `ok`, a limit or an error code. Omits invalid calls and redirects.",
+            ["operation", "outcome"],
+        )
+        return _OutcomeCounter(self, calls, "{} calls")
+
+    def tally(self, counter: Counter) -> _Tally:
+        """Returns a cheap way to increment a counter on every call. `inc` takes a lock."""
+        return self._tallies.setdefault(counter, _Tally())
 
     def counter(self, name: str, text: str, labels: Sequence[str] = ()) -> Counter:
         """Creates a counter. Prometheus adds `_total` to its name."""
@@ -143,25 +161,33 @@ class MetricsRegistry:
 
     def render(self) -> bytes:
         """Returns all metrics in Prometheus' text format."""
+        for counter, tally in self._tallies.items():
+            counter.inc(tally.count)
+            tally.count = 0
         return generate_latest(self._registry)
 
 
-class CallOutcomes:
-    """Counts how the calls of applications and monitors end at the API."""
+class _OutcomeCounter:
+    """Counts how calls or waits end, for Prometheus and for the node's own warnings.
 
-    def __init__(self, registry: MetricsRegistry) -> None:
-        self._recent = registry.recent
-        calls = registry.counter(
-            "calls",
-            "Calls by outcome: `ok`, a limit or an error code. Omits invalid calls and redirects.",
-            ["operation", "outcome"],
-        )
-        self._calls = cache(calls.labels)
+    Args:
+        registry: The registry of the counter.
+        counter: Its labels are a name and an outcome.
+        subject: What a warning calls the counted things, with `{}` for the name.
+    """
 
-    def count(self, operation: str, outcome: str, count: int = 1) -> None:
-        """Counts calls that have ended."""
-        self._calls(operation, outcome).inc(count)
-        self._recent.add(f"{operation} calls", outcome, count)
+    def __init__(self, registry: MetricsRegistry, counter: Counter, subject: str) -> None:
+        @cache
+        def bind(name: str, outcome: str) -> tuple[_Tally, str]:
+            return registry.tally(counter.labels(name, outcome)), subject.format(name)
+
+        self._bind, self._recent = bind, registry.recent
+
+    def count(self, name: str, outcome: str, count: int = 1) -> None:
+        """Counts calls or waits that have ended."""
+        tally, subject = self._bind(name, outcome)
+        tally.count += count
+        self._recent.add(subject, outcome, count)
 
 
 class OutputCollector(Collector):
@@ -293,7 +319,7 @@ class NodeMetrics:
             "Waits that were granted (`ok`) or `timed_out`, by the reader's region.",
             ["region", "outcome"],
         )
-        self._waits, self._recent = cache(waits.labels), registry.recent
+        self._waits = _OutcomeCounter(registry, waits, "waits for region {}")
         self._prevented = ByLabel(
             registry.counter(
                 "inconsistencies_prevented",
@@ -352,9 +378,7 @@ class NodeMetrics:
         """A wait ended."""
         self._wait_seconds[outcome].record(seconds)
         if result := _WAIT_RESULTS.get(outcome):
-            label = self._regions.label(region) or ANY_REGION
-            self._waits(label, result).inc()
-            self._recent.add(f"waits for region {label}", result)
+            self._waits.count(self._regions.label(region) or ANY_REGION, result)
         if prevented:
             self._prevented[self._regions.label(region)].inc()
 
@@ -653,16 +677,16 @@ class CallCounters:
         self._parent = parent
         self._labels = (service, method)
         self._operation = operation_of(method)
-        self._started = [parent.started.labels(service, method)]
+        self._started = [parent.tally(parent.started.labels(service, method))]
         if wire:
-            self._started.append(parent.compat.labels(wire, method))
+            self._started.append(parent.tally(parent.compat.labels(wire, method)))
         self.seconds = parent.seconds.labels(service, method)
-        self._handled: dict[str, Counter] = {}
+        self._handled: dict[str, _Tally] = {}
 
     def started(self) -> None:
         """A call began."""
-        for counter in self._started:
-            counter.inc()
+        for tally in self._started:
+            tally.count += 1
 
     def handled(self, code: str, count: int = 1, error: RendezvousError | None = None) -> None:
         """Calls ended with this gRPC status, and with this error unless they succeeded."""
@@ -682,10 +706,11 @@ class CallCounters:
             self._parent.outcomes.count(self._operation, "deadline")
 
     def _count(self, code: str, count: int) -> None:
-        counter = self._handled.get(code)
-        if counter is None:
-            counter = self._handled[code] = self._parent.handled.labels(*self._labels, code)
-        counter.inc(count)
+        tally = self._handled.get(code)
+        if tally is None:
+            counter = self._parent.handled.labels(*self._labels, code)
+            tally = self._handled[code] = self._parent.tally(counter)
+        tally.count += count
 
 
 class ServerMetrics:
@@ -696,7 +721,7 @@ class ServerMetrics:
             "build_info", "Always 1. The labels contain the versions.", ["version", "python"]
         )
         build.labels(version, python).set(1)
-        self.outcomes = registry.call_outcomes
+        self.outcomes, self.tally = registry.call_outcomes, registry.tally
         labels = ["grpc_service", "grpc_method"]
         self.started = registry.counter(
             "grpc_server_started", "Calls started. A stream counts once.", labels

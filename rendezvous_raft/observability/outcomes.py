@@ -7,7 +7,7 @@ the node applies the same thresholds to its own recent counts.
 from __future__ import annotations
 
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 
 from rendezvous_raft import errors
@@ -64,13 +64,13 @@ class RecentOutcomes:
 
     def __init__(self, monotonic_s: Callable[[], float] = time.monotonic) -> None:
         self._monotonic_s = monotonic_s
-        self._slices: deque[tuple[float, Counter[tuple[str, str]]]] = deque(maxlen=SLICES)
+        self._slices: deque[tuple[float, dict[tuple[str, str], int]]] = deque(maxlen=SLICES)
 
     def add(self, subject: str, outcome: str, count: int = 1) -> None:
         """Counts calls that have just ended."""
         number = self._monotonic_s() // SLICE_S
         if not self._slices or self._slices[-1][0] != number:
-            self._slices.append((number, Counter()))
+            self._slices.append((number, defaultdict(int)))
         self._slices[-1][1][subject, outcome] += count
 
     def problems(self) -> list[str]:

@@ -93,4 +93,5 @@ class Stream:
     def handled(self, method, code):
         labels = {"grpc_service": "rendezvous.v1.MetadataService", "grpc_method": method}
         name = "rendezvous_grpc_server_handled_total"
+        self.registry.render()  # a scrape brings the counters up to date
         return self.registry._registry.get_sample_value(name, {**labels, "grpc_code": code})

@@ -38,3 +38,12 @@ def test_the_timeout_of_a_client_is_a_failure(waited_s, left_s, is_failure):
     counters = metrics.call_counters(service="s", method="RegisterBranch")
     counters.cancelled(waited_s=waited_s, left_s=left_s)
     assert (b'{operation="register",outcome="deadline"} 1.0' in registry.render()) == is_failure
+
+
+def test_each_call_counts_once_however_often_prometheus_scrapes():
+    registry = MetricsRegistry()
+    server = ServerMetrics(registry, version="1", python="3")
+    for total, method in enumerate(["RegisterBranch", "RegisterBranches", "RegisterBranch"], 1):
+        server.call_counters(service="s", method=method).handled("OK")
+        line = f'calls_total{{operation="register",outcome="ok"}} {total}.0'
+        assert [line in registry.render().decode() for _ in range(2)] == [True, True]
