@@ -115,6 +115,7 @@ async def find_registered(
     servers: LocatingStore, server: TestServer, request_id: str
 ) -> dict[str, bool]:
     """Probes for the branches of a request as a monitor would, and says which are visible."""
+    server.open_branches()  # waits for the registrations in the background
     request = server.client("eu").describe_request(request_id)
     pending = [PendingBranch(BranchId(one.branch_id), one.locator) for one in request.branches]
     assert all(one.locator for one in pending)
@@ -295,6 +296,7 @@ async def test_one_monitor_watches_all_tables_of_a_service(
                 rendezvous_server.client("eu"), database.Table(name), "posts", regions=["eu"]
             )
             branches.append(await asyncio.to_thread(shim.write, {key: "1"}))
+    assert rendezvous_server.open_branches() == branches  # also waits for the registrations
     described = rendezvous_server.client("eu").describe_request(request.request_id)
     pending = [PendingBranch(BranchId(one.branch_id), one.locator) for one in described.branches]
     pending.append(PendingBranch(BranchId("unknown"), locate("several-2", {"post": "2"}, ["post"])))
