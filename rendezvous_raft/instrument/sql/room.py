@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from rendezvous_raft.instrument.sql.link import Link
@@ -107,12 +107,15 @@ class Room:
             share_max = FEW_SHARE_MAX if len(beside) < FEW_TWINS else ROOMY_SHARE_MAX
         return self.share <= share_max
 
-    async def check(self, link: Link) -> None:
-        """Asks the server on a twin without a transaction. Raises the error of the driver."""
+    async def check(self, link: Link, prepared: Callable[[str], str] = str) -> None:
+        """Asks the server on a twin without a transaction. Raises the error of the driver.
+
+        Regular checks pass `Twin.planned_once` as `prepared`.
+        """
         usage = POSTGRES_USAGE
         if link.dialect.is_mysql:
             usage = mysql_usage(is_mariadb="MariaDB" in link.connection.get_server_info())
-        ((answer,),) = await link.run(f"SELECT {usage} LIMIT 1")
+        ((answer,),) = await link.run(prepared(f"SELECT {usage} LIMIT 1"))
         if not link.has_autocommit():
             await link.end("ROLLBACK")
         self.note_usage(answer)

@@ -208,6 +208,18 @@ class Twin:
         is_brief = self.is_pooled and self.state != self.lapsed
         self.linger_s = LINGER_S if is_brief else LONG_LINGER_S
 
+    def planned_once(self, query: str, prefix: str = "rendezvous") -> str:
+        """Returns what runs a query as a prepared statement, because planning costs the most.
+
+        The caller must close the twin after an error, since the statement may not exist then.
+        """
+        if self.is_pooled or not self.link.runs_prepared:
+            return query
+        if query in self.statements:
+            return f"EXECUTE {self.statements[query]}"
+        name = self.statements[query] = f"{prefix}_{len(self.statements)}"
+        return f"PREPARE {name} AS {query}; EXECUTE {name}"
+
     async def roll_back(self) -> None:
         """Ends its transaction, if it has one. Behind a pooler, its settings end too."""
         if self.transaction is not None:

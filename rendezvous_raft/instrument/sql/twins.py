@@ -326,13 +326,14 @@ class Twins:
                 or (one.transaction is None and is_retired(one))
             )
         )
-        now_s, idle = clock.monotonic(), {}
+        now_s = clock.monotonic()
+        idle: dict[Room, Twin] = {}
         for twin in self._all.copy():
             room = twin.room
             if now_s >= room.checked_s + CHECK_S and not (room.is_pooled or room.is_hidden):
                 room.is_check_due = True  # If all twins are busy, the first that returns asks.
                 if _is_idle(twin) and not _is_stranded(twin):
-                    idle[room] = twin
+                    idle.setdefault(room, twin)  # The oldest has probably prepared the query.
         for twin in idle.values():
             self._begin_upkeep(twin)
         return bool(self._all)
@@ -387,7 +388,7 @@ class Twins:
             with ignore(Exception), twin.within(IDLE_S):  # tidy: allow swallowing: no read has it
                 await twin.roll_back()
                 if checks:
-                    await twin.room.check(twin.link)
+                    await twin.room.check(twin.link, twin.planned_once)
                     self._shed(twin)
                 end = partial(self._shelve, idle_since_s=idle_since_s)
         finally:

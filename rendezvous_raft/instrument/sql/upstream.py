@@ -541,19 +541,9 @@ async def _write_shared(rule: Rule, twin: Twin, aside: Aside) -> str:
             known[schema, rule.service] = last, 0
             return last
     query = _SHARED_CHECKPOINT.format(head=literals([head]), table=link.dialect.table(schema))
-    ((branch_id, _),) = await link.run(_planned_once(twin, query))
+    ((branch_id, _),) = await link.run(twin.planned_once(query, _PREPARED))
     known[schema, rule.service] = branch_id, 0 if branch_id == last else new_count + 1
     return branch_id
-
-
-def _planned_once(twin: Twin, query: str) -> str:
-    """Returns what runs a query as a prepared statement. A plan costs twice as much as a run."""
-    if twin.is_pooled or not twin.link.runs_prepared:
-        return query
-    if query in twin.statements:
-        return f"EXECUTE {twin.statements[query]}"
-    name = twin.statements[query] = f"{_PREPARED}_{len(twin.statements)}"
-    return f"PREPARE {name} AS {query}; EXECUTE {name}"  # After an error, the twin is closed.
 
 
 @asynccontextmanager

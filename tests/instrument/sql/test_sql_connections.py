@@ -105,6 +105,21 @@ def test_the_application_gets_every_connection_of_its_limit(rig, account, patien
     assert [one.execute(READ) for one in account.connect(LIMIT - 1)] == [ROWS] * (LIMIT - 1)
 
 
+@using(["postgresql+psycopg", "postgresql+psycopg2"])
+def test_idle_connections_plan_their_check_for_room_once(rig, account, patient, monkeypatch):
+    monkeypatch.setattr(twins, "CHECK_S", 0.1)
+    instrument(rig, is_in_driver=False)
+    account.connect(1)
+    rig.servers.unseen(BUMP)
+    with request(), fresh():
+        rig.connect(url=account.replica).execute(READ)
+    repeating = (
+        f"SELECT 1 FROM pg_stat_activity WHERE usename = '{account.name}'"
+        " AND query ~ '^EXECUTE' AND query !~ 'checkpoint'"
+    )
+    until_sync(lambda: len(rig.sql(repeating)) == 2)  # for the checkpoint and for the fallback
+
+
 OTHER_PROCESS = """
 import sys, sqlalchemy
 from rendezvous_raft.instrument import fresh
