@@ -33,7 +33,12 @@ settings.register_profile("ci", _UNTIMED, max_examples=200)
 settings.register_profile("long", _UNTIMED, max_examples=10_000)
 settings.load_profile("dev")
 
-pytest_plugins = ["support.isolation", "support.parts", "support.released"]
+pytest_plugins = [
+    "support.isolation",
+    "support.late_registrations",
+    "support.parts",
+    "support.released",
+]
 
 OF_THE_TESTS = {"RENDEZVOUS_REQUIRE_SERVERS", "RENDEZVOUS_CRASH_POINTS"}
 """Variables that are meant for the tests."""

@@ -88,6 +88,7 @@ def test_an_audit_finds_missing_markers_missing_closes_and_unknown_branches(
     with client.request():
         never_written = client.register_branch("posts", regions=["eu"]).branch_id
         written = RedisShim(client, store, "posts", regions=["eu"]).write("post:1", "data")
+    assert written in rendezvous_server.open_branches()  # also waits for its registration
     store.set(marker_key("closed"), "")
     command = f"monitor audit {watching(url)} --endpoints {rendezvous_server.address}"
 

@@ -328,6 +328,7 @@ async def test_an_audit_lists_the_markers_if_there_is_an_index(
     posts = DynamoDbShim(rendezvous_server.client("eu"), table, "audited", regions=["eu"])
     with rendezvous_server.client("eu").request():
         closed, late = [await asyncio.to_thread(posts.write, {"id": f"audit {n}"}) for n in "12"]
+        assert len(rendezvous_server.open_branches()) == 2  # also waits for the registrations
         await asyncio.to_thread(rendezvous_server.client("eu").close_branch, closed, "eu")
     await asyncio.to_thread(create_table, table.meta.client, "no-index")
 
@@ -369,6 +370,7 @@ async def test_the_command_finds_a_branch_without_an_index(
     posts = DynamoDbShim(client, database.Table("probed"), "probed", regions=["eu"])
     with client.request():
         branch_id = await asyncio.to_thread(posts.write, {"id": "1"})
+    assert rendezvous_server.open_branches() == [branch_id]  # also waits for its registration
 
     async def probe(branch_id: str) -> Result:
         command = f"monitor probe {branch_id} --service probed --region eu --datastore dynamodb"

@@ -134,6 +134,7 @@ def test_closed_branches_leave_room_for_the_metadata_of_the_application(
     with client.request("r" * 100):
         for number in range(6):
             branch_id = write(number)
+            assert rendezvous_server.open_branches() == [branch_id]  # waits for its registration
             client.close_branch(branch_id, all_regions=True)
             metadata = store.head_object(Bucket="images", Key="cat.png")["Metadata"]
             assert metadata["description"] == own["description"]

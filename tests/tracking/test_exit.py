@@ -47,7 +47,7 @@ def errors_of(program, address):
 @pytest.mark.parametrize("library", PATCHES)
 def test_the_exit_sends_everything(library, rendezvous_server):
     errors = errors_of(PATCHES[library] + WRITE + "write()", rendezvous_server.address)
-    assert len(rendezvous_server.open_branches("posts")) == 30
+    assert len(rendezvous_server.open_branches("posts")) == 30, errors
     assert "Traceback" not in errors
     assert "The process exits" not in errors
 
