@@ -115,7 +115,7 @@ class Link(ABC):
     has_own_errors = True
     """Whether `run` raises errors of the classes that the application expects."""
     runs_prepared = False
-    """Whether `run` returns the rows of an EXECUTE."""
+    """Whether `run` returns the rows of an EXECUTE, also after other statements."""
     may_prepare = False
     """Whether a twin may keep prepared statements: it has no pooler, and its first settings."""
     prepared: tuple[object, Any] | None = None

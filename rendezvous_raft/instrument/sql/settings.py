@@ -80,16 +80,20 @@ class PostgresSettings:
 
         Behind a pooler, it begins a transaction.
         """
-        if twin.is_pooled:
-            await twin.link.run(f"{BEGIN}; RESET ALL")  # other clients may have left settings
-        elif not twin.is_new:
-            await twin.link.run("RESET ALL")
         values = twin.defaults | json.loads(bytes.fromhex(self.values))
         values |= _IDLE_LIMIT if twin.is_pooled else _IDLE_LIMIT | _FOR_SESSION
         # The user may have the right to a setting that the role lacks. Names ignore their case.
         values = {"ROLE": "none", **values, "role": bytes.fromhex(self.role).decode()}
         text = _text(json.dumps(values, ensure_ascii=False).encode().hex())
-        ((backend, _),) = await twin.link.run(_APPLY.format(values=text, is_local=twin.is_pooled))
+        link, query = twin.link, _APPLY.format(values=text, is_local=twin.is_pooled)
+        if twin.is_pooled:
+            await link.run(f"{BEGIN}; RESET ALL")  # other clients may have left settings
+        elif not twin.is_new and link.runs_prepared:
+            # With `may_prepare`, the settings have never changed, so one statement serves for all.
+            query = f"RESET ALL; {twin.planned_once(query) if link.may_prepare else query}"
+        elif not twin.is_new:
+            await link.run("RESET ALL")
+        ((backend, _),) = await link.run(query)
         if twin.backend not in {0, int(backend)}:
             twin.room.note_multiplexing()
         twin.backend = twin.last_backend = int(backend)

@@ -534,7 +534,7 @@ async def _write_shared(rule: Rule, twin: Twin, aside: Aside) -> str:
     head, schema = branch_prefix(rule.service) + horizon.as_digits(time_ms), facts.schema(rule)
     last, new_count = known.get((schema, rule.service), ("", 0))
     if last and new_count <= 1:  # A busy database is not worth the second round trip.
-        ((snapshot, started),) = await link.run(_POSITION)
+        ((snapshot, started),) = await link.run(twin.planned_once(_POSITION))
         _, first_unfinished, running = snapshot.split(":")
         ended = int(first_unfinished) - (len(running.split(",")) if running else 0)
         if last == f"{head}{started[-7:].upper()}{(ended - 1) % 16**9:09X}":

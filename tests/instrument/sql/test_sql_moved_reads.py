@@ -208,7 +208,8 @@ def test_a_request_moves_once(rig, application, timeless, monkeypatch, is_pooled
     added_round_trips(10)
     (few, looks), (many, more_looks) = added_round_trips(2), added_round_trips(30)
     # This database of PostgreSQL has a function that sets, so each request resets the twin.
-    assert many == few == ((3 if is_mysql else 4) if is_pooled else 0 if is_mysql else 2)
+    direct = 0 if is_mysql else 1 if "psycopg" in rig.driver else 2
+    assert many == few == ((3 if is_mysql else 4) if is_pooled else direct)
     assert more_looks <= looks
 
 
@@ -288,9 +289,9 @@ def test_queries_that_need_a_transaction_share_one(
         return sum(not (b"FROM items" in one or b"_django_curs_" in one) for one in sent)
 
     added_statements(1)
-    # ROLLBACK for the last request, RESET, the settings and BEGIN. The process has the marker.
-    assert added_statements(2) == 4 + checks * (1 + 2)
-    assert added_statements(20) == 4 + checks * (1 + 20)
+    # ROLLBACK for the last request, RESET with the settings, BEGIN. The process has the marker.
+    assert added_statements(2) == 3 + checks * (1 + 2)
+    assert added_statements(20) == 3 + checks * (1 + 20)
 
 
 @using([DJANGO])
@@ -329,6 +330,20 @@ def test_each_moved_read_has_the_current_settings(
         writer(BUMP)
         assert read() == plain
     assert counts == {"moved": 6}
+
+
+@using([DJANGO, "postgresql+psycopg2"])
+def test_tenants_who_share_a_connection_do_not_fill_it_with_prepared_statements(
+    rig, application, timeless
+):
+    proxy, app = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := [])), application()
+    writer, reader = app.add(proxy.url), app.add(rig.servers.urls["us"])
+    for tenant in "aaabbcad":
+        with request() as counts:
+            writer(BUMP), reader(f"SET app.tenant = '{tenant}'")
+            assert reader("SELECT current_setting('app.tenant') FROM items")[0] == [(tenant,)]
+        assert counts == {"moved": 1}
+    assert sum(b"PREPARE" in one for one in sent) == 1
 
 
 DOORS = """CREATE SCHEMA doors; GRANT USAGE ON SCHEMA doors TO guest;
@@ -383,7 +398,7 @@ def test_what_an_unknown_function_sets_reaches_no_other_request(
     app, (writes, reads) = application(), rig.servers.urls.values()
     writer, reader = app.add(writes), app.add(reads, user="reports")
     with rig.servers.paused():
-        for text in ("SELECT enter('red') FROM items", TENANTS):
+        for text in ("SELECT enter('red') FROM items", TENANTS) * 2:
             with request() as counts:
                 writer(BUMP), reader("SET app.tenant = 'blue'")
                 rows = reader(text)[0]
