@@ -4,6 +4,8 @@ A test that looks for a write's branch without waiting for its registration pass
 machine. With `--late-registrations`, such a test fails each time.
 """
 
+from __future__ import annotations
+
 import time
 
 import pytest
