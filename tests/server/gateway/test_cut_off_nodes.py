@@ -7,6 +7,7 @@ that it is cut off. The chaos harness cuts real links.
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import time
 from contextlib import aclosing
@@ -200,7 +201,10 @@ async def test_a_watch_leaves_also_while_it_waits_for_a_revision(world, way):
         assert (await anext(watch)).status is Status.CLOSED
 
 
-async def test_thousands_of_waits_that_expire_together_all_time_out(world):
+async def test_thousands_of_waits_that_expire_together_all_time_out(world, request):
+    # A full collection of what earlier tests have left would stop the node too, like an outage.
+    gc.disable()
+    request.addfinalizer(gc.enable)
     server = await world.node()
     client = world.sdk(server, timeout=100)
     names = [f"r{number}" for number in range(4_000)]
