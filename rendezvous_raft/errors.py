@@ -144,7 +144,7 @@ class VisibilityUnknown(NotFound):
 class WrongCluster(NotFound):
     """The context of the call belongs to another cluster than the node that answered.
 
-    The cluster was restored or founded anew, or the client has an endpoint of another cluster. The
+    The cluster was restored or recreated, or the client has an endpoint of another cluster. The
     node cannot know which writes the request made. Check the endpoints, then start a new request.
     """
 

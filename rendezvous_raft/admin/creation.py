@@ -165,7 +165,7 @@ def _check_no_member_is_forgotten(directory: Path, layout: Layout) -> None:
     if forgotten := sorted(found - {member.name for member in layout.members}):
         raise ValueError(
             f"{directory} has the members {', '.join(forgotten)}, but {LAYOUT_FILE} is missing or"
-            " lists none, so the given members would found a second cluster; restore"
+            " lists none, so the given members would start a second cluster; restore"
             f" {directory / LAYOUT_FILE}, or give all members again"
         )
 
@@ -353,7 +353,7 @@ def _open_authority(directory: Path, layout: Layout, *, is_new: bool) -> Authori
     certs = directory / "certs"
     if not (certs / "ca.pem").exists() and not is_new:
         raise ValueError(
-            f"{certs / 'ca.pem'} is missing, and the machines would not trust another authority;"
+            f"{certs / 'ca.pem'} is missing, and the machines would not trust another CA;"
             f" restore {certs}"
         )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)

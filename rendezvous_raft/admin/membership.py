@@ -54,7 +54,7 @@ async def silent_members(target: Target, address: str) -> tuple[str, ...]:
         f"all members answer {address}, so there is none to leave out",
         next_step=f"the node waits for another reason: {waiting}"
         if waiting
-        else "see `rendezvous cluster status`: the cluster was founded in this moment",
+        else "see `rendezvous cluster status`: the cluster has just bootstrapped",
     )
 
 

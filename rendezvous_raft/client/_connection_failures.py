@@ -55,8 +55,8 @@ _FAILURES = (
     (
         r"CERTIFICATE_VERIFY_FAILED",
         ConnectionFailure(
-            "the certificate of the node is not signed by an authority in tls_ca",
-            "set tls_ca to the file of the authority that signed the node's certificate",
+            "the certificate of the node is not signed by a CA in tls_ca",
+            "set tls_ca to the file of the CA that signed the node's certificate",
         ),
     ),
     (
@@ -88,7 +88,7 @@ _CLOSED = re.compile(r"Socket closed|Connection reset|Broken pipe|handshake fail
 _CLOSED_EARLY = ConnectionFailure(
     "the node closed the connection at once; it probably requires TLS, or a client certificate that"
     " it trusts and that has not expired, or it is down behind a proxy",
-    "set tls_ca to the file of the authority that signed the node's certificate, and tls_cert and"
+    "set tls_ca to the file of the CA that signed the node's certificate, and tls_cert and"
     " tls_key if the node requires a client certificate; or use the gRPC address of the node (by"
     " default port 7600), if this is its Raft address; or start the node behind the proxy",
 )

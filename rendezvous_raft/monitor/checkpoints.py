@@ -140,7 +140,7 @@ class Checkpoints:
         except TimeoutError:
             cause = "the primary has not confirmed it"
             if checkpoint in self._written.values():
-                cause = self._probe_failure or f"one of {', '.join(self._probe.endpoints)} is late"
+                cause = self._probe_failure or f"one of {', '.join(self._probe.endpoints)} lags"
             raise DeadlineExceeded(
                 f"the replicas did not show a checkpoint within {timeout_s:g} s: {cause}",
                 details={"evidence": "timeout"},

@@ -125,7 +125,7 @@ def _mysql_arguments(server: Server, driver: str, timeout_s: float) -> dict[str,
                 " ssl_key, unix_socket"
             )
     if files and "ca" not in files and not modes:
-        raise ValueError("also give ssl_ca, the file with the authority of the server")
+        raise ValueError("also give ssl_ca, the file with the server's CA")
     default = "VERIFY_IDENTITY" if files else "PREFERRED"
     is_socket = "unix_socket" in dict(parse_qsl(parts.query))
     return {
@@ -149,7 +149,7 @@ def _mysql_tls(driver: str, mode: str, files: dict[str, str]) -> dict[str, Any]:
         # Without an authority, PyMySQL would verify nothing.
         system = ssl.get_default_verify_paths()
         if not (system.cafile or system.capath):
-            raise ValueError("also give ssl_ca, because this machine knows no authorities")
+            raise ValueError("also give ssl_ca, because this machine has no CA certificates")
         files = files | ({"ca": system.cafile} if system.cafile else {"capath": system.capath})
     if driver == "pymysql":
         return {"ssl": {**files, "check_hostname": mode == "VERIFY_IDENTITY"}}

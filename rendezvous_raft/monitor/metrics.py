@@ -90,7 +90,7 @@ class MonitorMetrics:
         """Adds the metric that nodes have too. Calls `expires_at_s` for each scrape."""
         self._registry.gauge(
             "tls_certificate_expiry_timestamp_seconds",
-            "Unix time at which the monitor's certificate, or its last authority, expires.",
+            "Unix time at which the monitor's certificate, or its last CA, expires.",
             ("plane",),
         ).labels("grpc").set_function(expires_at_s)
 

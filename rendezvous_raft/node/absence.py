@@ -26,7 +26,7 @@ _CAUSES = {
     " lack of memory)",
     Doubt.FORGOTTEN: "the cluster has not kept how requests of its age ended, because of an upgrade"
     " or for lack of memory",
-    Doubt.BEFORE_CLUSTER: "it wrote before this cluster was founded, restored or upgraded, and no"
+    Doubt.BEFORE_CLUSTER: "it wrote before this cluster was created, restored or upgraded, and no"
     " monitor has found the write so far",
     Doubt.SHARD_LOST: "its shard was removed by force, without a hand-over",
 }

@@ -477,7 +477,7 @@ class NodeGauges:
             "disk_read_only",
             "1 if the node rejects writes, for example because its disk is full, else 0.",
         )
-        self._revision = gauge("revision", "Commands applied since the cluster was founded.")
+        self._revision = gauge("revision", "Commands applied since the cluster was created.")
         self._in_flight = gauge("raft_proposals_in_flight", "Proposals in flight.")
         self._requests = gauge("requests_open", "Requests in the state, including settled ones.")
         self._state = gauge("state_bytes", "Estimated memory of the replicated state.")
@@ -628,7 +628,7 @@ class SecurityMetrics:
     def __init__(self, registry: MetricsRegistry) -> None:
         self._expiry = registry.gauge(
             "tls_certificate_expiry_timestamp_seconds",
-            "Unix time at which this node's certificate, or its last authority, expires.",
+            "Unix time at which this node's certificate, or its last CA, expires.",
             ["plane"],
         )
         self._refused = registry.counter(

@@ -203,7 +203,7 @@ def _warn_of_strangers(config: NodeConfig, server: Server) -> None:
             logger_of(config).warning(
                 "non_voter_setting_ignored",
                 members=differing,
-                next="`non_voter` counts only at the founding; see `rendezvous cluster members`",
+                next="`non_voter` applies only at bootstrap; see `rendezvous cluster members`",
             )
 
 

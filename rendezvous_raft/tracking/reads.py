@@ -662,7 +662,7 @@ class _Read:
     ) -> None:
         """Reports a server that lacks a write, but may hold other data."""
         if nameless := [one for one in lacking if lacking[one] is Absence.PROBABLY_FOREIGN]:
-            cause = "it holds other data, or it is late and its primary was flushed"
+            cause = "it holds other data, or it lags and its primary was flushed"
             error = problems.unseen(source.server, nameless[0], cause, Reason.CANNOT_KNOW)
             self.problems.append(_Problem(needs, Gap.NAMELESS, error))
             if self._decides:
@@ -770,5 +770,7 @@ def _count_move(service: str) -> None:
 @cache
 def _move_counter() -> Any:
     return evidence.optional_counter(
-        "rendezvous_moved_reads", "Reads that went to the primary for a late replica.", "service"
+        "rendezvous_moved_reads",
+        "Reads that fell back to the primary because a replica lagged.",
+        "service",
     )

@@ -133,7 +133,7 @@ def test_a_run_never_undoes_a_revocation():
     Path("shop/certs/ca.crl").unlink()
     assert "would admit every revoked certificate" in create(status=2)
     shutil.rmtree("shop/certs")
-    assert "would not trust another authority" in create(status=2)
+    assert "would not trust another CA" in create(status=2)
 
 
 def test_revoking_names_the_replaced_certificates_that_are_still_valid():

@@ -130,7 +130,7 @@ def text_of_grpc(
         (lambda: answering(b""), None, "or it is down behind a proxy"),
         (lambda: node(HOST), None, "it probably requires TLS"),
         (node, AUTHORITY, "the client uses TLS, but the node does not"),
-        (lambda: node(HOST), OTHER, "is not signed by an authority in tls_ca"),
+        (lambda: node(HOST), OTHER, "is not signed by a CA in tls_ca"),
         (lambda: node("elsewhere.example"), AUTHORITY, "is for another host name"),
         (lambda: node(HOST, expired=True), AUTHORITY, "the certificate of the node has expired"),
         (lambda: node(HOST, asks_client=True), AUTHORITY, "or a client certificate that it trusts"),

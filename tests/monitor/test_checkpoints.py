@@ -100,7 +100,7 @@ def test_callers_and_markers_stay_bounded_while_a_replica_is_stuck():
             *late, last = await asyncio.gather(*calls, return_exceptions=True)
             assert ({type(one) for one in late}, type(last)) == ({DeadlineExceeded}, Overloaded)
             for _ in range(3 * DELETED_AT_ONCE):
-                with pytest.raises(DeadlineExceeded, match="fake:1 is late"):
+                with pytest.raises(DeadlineExceeded, match="fake:1 lags"):
                     await checkpoints.wait(0.2)
                 assert len(primary.stored) <= DELETED_AT_ONCE + 2
 

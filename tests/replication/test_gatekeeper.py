@@ -96,6 +96,6 @@ def test_only_a_leader_is_welcome_while_its_earlier_directory_seems_connected(
         gatekeeper_of(bench, store),
         replace(greeting("n2", NEW_DIRECTORY, 1), seat=1),
     )
-    with pytest.raises(FrameError, match="another data directory holds the seat of n2"):
+    with pytest.raises(FrameError, match="another data directory is in use for n2"):
         gatekeeper.admit(caller)
     assert gatekeeper.admit(replace(caller, leader_term=2)) is not None

@@ -97,7 +97,7 @@ def test_a_field_with_another_type_or_range_is_refused(key: str) -> None:
     valid = received()[key]
     for value in (None, -2, 1.0, 1, True, "x", b"x", [], {}, [1], ["x", 1], [1, -1], [1, 1, True]):
         if type(value) is not type(valid) or value == -2 or isinstance(valid, list):
-            with pytest.raises(FrameError, match="greeting contains"):
+            with pytest.raises(FrameError, match="handshake contains"):
                 read({**received(), key: value})
 
 
@@ -107,7 +107,7 @@ def test_a_field_with_another_type_or_range_is_refused(key: str) -> None:
 def test_a_field_that_is_missing_is_refused(key: str) -> None:
     message = received()
     del message[key]
-    with pytest.raises(FrameError, match=key if key not in OF_OLDER_VERSION else "greeting"):
+    with pytest.raises(FrameError, match=key if key not in OF_OLDER_VERSION else "handshake"):
         read(message)
 
 

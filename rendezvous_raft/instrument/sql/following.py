@@ -423,7 +423,7 @@ class _MysqlReplica(Replica):
                     if is_filtered(database, name=name, value=value):
                         raise Unrelated(
                             f"the replica's {name} concerns {database}. Remove that filter, or"
-                            " the user's rights to that database"
+                            " the user's privileges on that database"
                         )
 
 

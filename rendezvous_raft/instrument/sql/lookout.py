@@ -199,7 +199,9 @@ class Lookout:
             return True
         has_autocommit = link.has_autocommit()
         if (has_autocommit and self._is_lazy) or not self._aside.is_free():
-            raise RuntimeError("behind a pooler, this read cannot share the transaction of a look")
+            raise RuntimeError(
+                "behind a pooler, this read cannot share a transaction with its marker check"
+            )
         facts, is_held = await self._aside.facts(), False
         schema, identity = facts.schema(rule), peer.witness.identity
         missing = {one for one in branch_ids if not ledger.lacks_marker(one, identity)}
@@ -239,7 +241,7 @@ class Lookout:
 @lru_cache(maxsize=100)
 def _warn_of_snapshot(server: str) -> None:
     _log.warning(
-        "A late read of %s cannot move to the primary, and waits: its transaction keeps a snapshot."
-        " Reads of Django and SQLAlchemy move at READ COMMITTED",
+        "%s lags, and a read waits because it cannot fall back to the primary: its transaction"
+        " keeps a snapshot. Django and SQLAlchemy can fall back at READ COMMITTED",
         server,
     )

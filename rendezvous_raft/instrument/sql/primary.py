@@ -688,4 +688,8 @@ def _summary(error: Exception) -> str:
 @lru_cache(maxsize=100)
 def _warn_once(server: str, cause: str) -> None:
     if cause:
-        _log.warning("A late read of %s cannot move to the primary, and waits: %s", server, cause)
+        _log.warning(
+            "%s lags, and a read waits because it cannot fall back to the primary: %s",
+            server,
+            cause,
+        )

@@ -225,7 +225,7 @@ class Founding:
         """
         if not self._may_found():
             raise errors.AlreadyExists(
-                "this node joins an existing cluster and cannot found one; nothing was changed"
+                "this node joins an existing cluster and cannot bootstrap one; nothing was changed"
             )
         owners = [g.name for g in self._heard.values() if g.is_member or g.identity]
         if owners:
@@ -290,7 +290,7 @@ class Founding:
             or self._why_not_let_in()
             or self._why_not_agreed()
             or self._whom_it_waits_for()
-            or "the members are founding the cluster"
+            or "the members are bootstrapping the cluster"
         )
 
     def _why_not_let_in(self) -> str | None:
@@ -325,8 +325,8 @@ class Founding:
         with_data = sum(g.name in self._voters or g.name not in self._names for g in members)
         if held and 2 * with_data > voters:
             return (
-                f"{held[0]} says that another data directory holds the seat of {name}; the leader"
-                " gives the seat to this one when the other one stops. Check that no copy of"
+                f"{held[0]} says that another data directory is in use for {name}; the leader"
+                " admits this directory when the other one stops. Check that no copy of"
                 f" {name} runs elsewhere"
             )
         inviting = [g.name for g in members if g.seat == self._birth.incarnation]

@@ -194,7 +194,9 @@ class Gatekeeper:
             if is_added and member.name in raft.directory.births and member.name != raft.leader:
                 self._unseated.append(member.name)
                 if member.name in earlier:
-                    refuse(member.name, f"{member.name} has no seat yet, and must connect again")
+                    refuse(
+                        member.name, f"{member.name} is not admitted yet, and must connect again"
+                    )
 
     # Members
 
@@ -230,7 +232,7 @@ class Gatekeeper:
             # of the earlier directory may be half-open.
             leads = has_log and caller.leader_term >= self._raft.term > 0
             if member.incarnation and self._raft.directory.hears_seat_of(member) and not leads:
-                raise FrameError(f"another data directory holds the seat of {caller.name}")
+                raise FrameError(f"another data directory is in use for {caller.name}")
             if member.incarnation or member.standing is not Standing.VOTER:
                 self._let_leader_know(caller)
         if member is not None and member.incarnation in (0, number):
@@ -258,7 +260,7 @@ class Gatekeeper:
             peer.leader_term >= self._raft.term > 0
             and peer.seat not in (NOT_LISTED, 0, metadata.birth.incarnation)
         ):
-            self._lost_seat(f"another data directory holds the seat of {self._member.name}")
+            self._lost_seat(f"another data directory is in use for {self._member.name}")
 
     def _remember(self, number: int, epoch: Epoch, name: str) -> int:
         """Stores a new epoch of a directory.

@@ -254,7 +254,7 @@ class Seat:
         except TimeoutError:
             founding.wait_for_all()
             raise errors.OutcomeUnknown(
-                "the members did not agree in time; another one may have founded the cluster:"
+                "the members did not agree in time; another one may have created the cluster:"
                 f" {founding.why_waiting()}"
             ) from None
 

@@ -219,7 +219,7 @@ def test_a_read_that_cannot_move_says_once_why(rig, start, caplog, setting, quer
     for _ in range(2):
         with request():
             reader(setting), reader(query), reader("ROLLBACK")
-    assert [remedy in one for one in caplog.messages if "cannot move" in one] == [True]
+    assert [remedy in one for one in caplog.messages if "cannot fall back" in one] == [True]
 
 
 @using([DJANGO])

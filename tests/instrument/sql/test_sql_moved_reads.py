@@ -554,7 +554,7 @@ def test_bad_parameters_fail_without_a_wait_or_a_warning(rig, application, caplo
         writer(BUMP)
         assert read() == plain
     assert counts == {"moved": 2}
-    assert "cannot move" not in caplog.text
+    assert "cannot fall back" not in caplog.text
 
 
 @using([DJANGO])

@@ -412,7 +412,7 @@ async def test_who_does_not_greet_is_cut_off(
         monkeypatch.setattr(connections, "GREETING_TIMEOUT_S", 1.0)  # also for the handshake
         context = dialer(keyring.issue("b"), keyring.authority_file)
         assert await (await Stranger.connect(ports, context)).is_cut_off()
-    assert "no greeting within" in a.why("127.0.0.1")
+    assert "no handshake within" in a.why("127.0.0.1")
 
 
 @on_both_loops
@@ -450,7 +450,7 @@ async def test_silent_callers_take_few_descriptors_and_keep_no_member_out(
             await until(lambda: a.connected == ["b"] and b.connected == ["a"], "links")
         for stranger in silent:
             stranger.writer.close()
-    assert "callers have not greeted" in a.why("127.0.0.1")
+    assert "callers have sent no handshake" in a.why("127.0.0.1")
 
 
 def open_descriptors() -> int:

@@ -282,7 +282,7 @@ def test_a_stalled_disk_keeps_only_its_own_member_from_being_ready():
         slow.disk.stall(60.0)
         restarted.start()
         world.advance(0.8)
-        assert readiness(restarted) == "greeting the other members"
+        assert readiness(restarted) == "connecting to the other members"
         assert readiness(slow) == f"the leader {world.leader().name} does not hear this node"
         world.advance(6.0)
         assert readiness(restarted) == readiness(world.leader()) == "ok"

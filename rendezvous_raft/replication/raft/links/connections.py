@@ -119,7 +119,7 @@ class Outbound(asyncio.Protocol):
         self._tcp = self._transport = None
         if not self.answer.done():
             # With TLS 1.3, a peer refuses this node's certificate only after the handshake.
-            refused = FrameError("the peer refused the greeting")
+            refused = FrameError("the peer refused the handshake")
             self.answer.set_exception(exc or refused)
             self.answer.exception()  # `dial` may have given up already
         if not self.closed.done():
@@ -295,7 +295,7 @@ class Inbound(asyncio.Protocol):
         if self._is_noted:
             self.abort()
         elif self.sender is None:
-            self.refuse(f"no greeting within {GREETING_TIMEOUT_S:g} s")
+            self.refuse(f"no handshake within {GREETING_TIMEOUT_S:g} s")
 
     def data_received(self, data: bytes) -> None:
         """Handles the greeting, then messages."""
@@ -311,7 +311,7 @@ class Inbound(asyncio.Protocol):
                     self._listener.invited(message)
                     self._reader.frame_bytes_max = 0  # nothing follows an invitation
                 elif self._has_greeted:
-                    raise FrameError("the caller did not wait for the answer to its greeting")
+                    raise FrameError("the caller did not wait for the answer to its handshake")
                 else:
                     self._has_greeted = True
                     self._listener.greeted(self, message, self._certified)

@@ -157,11 +157,11 @@ def decode_greeting(
     expected = (kind, GREETING_VERSION, cluster_fields(cluster_id, machine)["cluster"], receiver)
     found = tuple(frame.get(key) for key in ("type", "version", "cluster", "to"))
     if found != expected:
-        raise FrameError(f"the greeting contains {found!r}, expected {expected!r}")
+        raise FrameError(f"the handshake contains {found!r}, expected {expected!r}")
     message = check_handshake(frame)
     name, address = message["from"], message["address"]
     if not is_node_name(name):
-        raise FrameError(f"the greeting contains {name!r:.100} for 'from'")
+        raise FrameError(f"the handshake contains {name!r:.100} for 'from'")
     if name == receiver:
         raise FrameError(f"the caller has this member's own name, {name!r}")
     try:
@@ -215,13 +215,13 @@ def _read_protection(cluster_id: str, fields: object) -> Protection:
             return Protection(
                 cluster_id, grpc, raft, http, authorization, has_list, count, digest, names
             )
-    raise FrameError(f"the greeting contains {fields!r:.100} for 'protection'")
+    raise FrameError(f"the handshake contains {fields!r:.100} for 'protection'")
 
 
 def _with_newer_fields(greeting: Greeting, message: wire.IdentityFields) -> Greeting:
     epoch, heard = message["epoch"], message["heard"]
     if len(epoch) != 2 or len(heard) != 3:
-        raise FrameError(f"the greeting contains the epochs {epoch!r} and {heard!r}")
+        raise FrameError(f"the handshake contains the epochs {epoch!r} and {heard!r}")
     for number in (*epoch, *heard):
         _check_field("epoch", number, int)
     expiry: Sequence[int] = message.get("expiry", [])
@@ -253,7 +253,7 @@ def _check_field(key: str, value: object, kind: type) -> None:
     if fits and isinstance(value, int):
         fits = (NOT_LISTED if key == "seat" else 0) <= value <= _NUMBER_MAX
     if not fits:
-        raise FrameError(f"the greeting contains {value!r} for {key!r}")
+        raise FrameError(f"the handshake contains {value!r} for {key!r}")
 
 
 def encode_invitation(membership: bytes) -> wire.Invitation:
@@ -269,5 +269,7 @@ def decode_invitation(frame: Frame) -> bytes:
     """Returns the membership in an invitation. Raises `FrameError` for any other message."""
     fits = all(type(frame.get(key)) is kind for key, kind in _INVITATION_FIELDS.items())
     if frame["type"] != "invitation" or not fits:
-        raise FrameError("only an invitation can follow a greeting that was noted")
+        raise FrameError(
+            "only an invitation can follow the handshake of a node that is not admitted"
+        )
     return cast("wire.Invitation", frame)["membership"]
