@@ -359,8 +359,8 @@ class LogReplicator:
     # The port
 
     @property
-    def state(self) -> StateMachine:
-        """See `Replicator.state`."""
+    def machine(self) -> StateMachine:
+        """See `Replicator.machine`."""
         return self._replica.machine
 
     @property
@@ -436,7 +436,7 @@ class LogReplicator:
             role=Role.LEADER if leads else Role.FOLLOWER,
             term=self.log.term,
             leader=self.name if leads else leader,
-            revision=self.state.revision,
+            revision=self.machine.revision,
             commit_index=max(len(self.log.entries), self.applied),
             applied_index=self.applied,
             log_entries=len(self.log.entries),
@@ -461,9 +461,9 @@ class LogReplicator:
     async def take_snapshot(self) -> SnapshotInfo:
         """See `Replicator.take_snapshot`."""
         self._refuse_unless_running()
-        rows = tuple(snapshot.rows(self.state.state))
+        rows = tuple(snapshot.rows(self.machine.state))
         self.log.keep(self.name, Disk(self.applied, rows))
-        return SnapshotInfo(self.state.revision, self.applied, 0)
+        return SnapshotInfo(self.machine.revision, self.applied, 0)
 
     def save_snapshot(self) -> AsyncGenerator[SnapshotPart]:
         """Refuses, because this engine has no files."""

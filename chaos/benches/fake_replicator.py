@@ -173,8 +173,8 @@ class FakeReplicator:
     # The port
 
     @property
-    def state(self) -> StateMachine:
-        """See `Replicator.state`."""
+    def machine(self) -> StateMachine:
+        """See `Replicator.machine`."""
         return self._machine
 
     def set_halt_listener(self, halted: Callable[[str], None]) -> None:

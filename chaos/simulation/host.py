@@ -757,7 +757,7 @@ class Host:
         process = self.process
         if process is None or not process.is_open:
             return
-        before, process.revision = process.revision, process.engine.state.revision
+        before, process.revision = process.revision, process.engine.machine.revision
         if process.revision != before:
             self._env.judge.check(
                 "the state never goes back",

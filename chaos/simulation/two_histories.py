@@ -96,7 +96,7 @@ class TwoHistories(World):
     def _judge_members(self) -> None:
         self.stopped = [host for host in self.hosts if host.running.engine.status().diverged]
         serving = {
-            host.name: WITNESSED in host.running.engine.state.state.requests
+            host.name: WITNESSED in host.running.engine.machine.state.requests
             for host in self.hosts
             if host.running.engine.cut_off is None
         }

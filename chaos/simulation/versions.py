@@ -93,7 +93,7 @@ class Versions:
     def are_newest(self, hosts: Sequence[Host]) -> bool:
         """Returns whether the newest version is active on these running hosts, if it has to be."""
         return not self._profile.expires or all(
-            host.running.engine.state.state.version == COMMAND_VERSION for host in hosts
+            host.running.engine.machine.state.version == COMMAND_VERSION for host in hosts
         )
 
     def finish(self) -> None:
@@ -112,7 +112,7 @@ class Versions:
         self._proposed += 1
         command_id = CommandId(b"v%06d" % self._proposed)
         engine = host.running.engine
-        state, known = engine.state.state, engine.status().command_version
+        state, known = engine.machine.state, engine.status().command_version
         if host.is_leader and known > state.version:
             return ActivateVersion(command_id, known)
         is_upgraded = state.version >= EVIDENCE_VERSION

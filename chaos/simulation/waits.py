@@ -153,7 +153,7 @@ class Waiters:
         deadline_s = process.loop.time() + timeout_s + self._profile.deadline_s
 
         async def wait() -> None:
-            before = process.engine.state.revision
+            before = process.engine.machine.revision
             try:
                 answer = await node.wait(query, deadline_s=deadline_s)
             except errors.RendezvousError:

@@ -116,7 +116,7 @@ class Watchers:
         """Returns whether the group consists of exactly these watchers, on every node."""
         mine = sorted(watcher.subscriber_id for watcher in self._watchers)
         return all(
-            host.is_up and sorted(host.running.engine.state.state.group_members) == mine
+            host.is_up and sorted(host.running.engine.machine.state.group_members) == mine
             for host in self._members()
         ) and all(watcher.synced for watcher in self._watchers)
 
@@ -177,11 +177,11 @@ class Watchers:
             self.are_settled(),
             f"{[watcher.subscriber_id for watcher in self._watchers]} differ from the "
             "members on the nodes: "
-            f"{[[*host.running.engine.state.state.group_members] for host in self._members()]}",
+            f"{[[*host.running.engine.machine.state.group_members] for host in self._members()]}",
         )
         watched = dict.fromkeys(b for watcher in self._watchers for b in watcher.watched)
         for host in self._members():
-            state = host.running.engine.state.state
+            state = host.running.engine.machine.state
             shares = _shares(state)
             unwatched = [b for share in shares.values() for b in share if b not in watched]
             judge.check(

@@ -180,7 +180,7 @@ class Clients:
         """Returns whether a node would make one command of several registrations."""
         if not (self._profile.batches and host.is_up):
             return False
-        return host.running.engine.state.state.version >= BATCHES_VERSION
+        return host.running.engine.machine.state.version >= BATCHES_VERSION
 
     def _draw_many(self) -> RegisterMany:
         """Returns registrations for new and known requests. `_try` gives up the first and last."""
@@ -334,13 +334,13 @@ class Clients:
         floor = judge.floor
 
         async def read() -> None:
-            before = engine.state.revision
+            before = engine.machine.revision
             deadline_s = loop.time() + timeout_s
             if session:
                 await engine.wait_applied(floor, deadline_s=deadline_s)  # type: ignore[arg-type]
             else:
                 await engine.read_barrier(deadline_s=deadline_s)
-            judge.read(host.name, floor=floor, before=before, found=engine.state.revision)
+            judge.read(host.name, floor=floor, before=before, found=engine.machine.revision)
 
         self._call(host, read, timeout_s, lambda task: self._was_read(home, host, task))
 

@@ -349,7 +349,7 @@ class World:
                 expired.update(e.request_id for e in events if isinstance(e, RequestExpired))
         for host in self.members():
             process = host.running
-            judge.state(host.record, process.raft.last_applied, process.engine.state)
+            judge.state(host.record, process.raft.last_applied, process.engine.machine)
             self._check_acknowledged(host, expired)
         judge.state(NodeRecord("the log", StableLog()), judge.last_committed, machine)
         self.waiters.check()
@@ -358,7 +358,7 @@ class World:
 
     def _check_acknowledged(self, host: Host, expired: set[str]) -> None:
         """An expiry spares the requests of the clients, unless one of them has overtaken it."""
-        state, facts = host.running.engine.state.state, self.clients.facts
+        state, facts = host.running.engine.machine.state, self.clients.facts
         missing = [
             c.request_id
             for c in facts.created

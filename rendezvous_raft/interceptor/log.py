@@ -38,7 +38,7 @@ class Log:
     @property
     def history(self) -> History:
         """The local state. The engine may replace the object at any `await`."""
-        return self.engine.state
+        return self.engine.machine
 
     @property
     def differs_at(self) -> int:

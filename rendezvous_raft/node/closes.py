@@ -109,7 +109,7 @@ class Closes:
 
         Leaves half of the time for the command, whose answer does not depend on this node's lag.
         """
-        state, now_s = self._replicator.state.state, self._clock.monotonic_s()
+        state, now_s = self._replicator.machine.state, self._clock.monotonic_s()
         branch_ids = [close.branch_id for close in closing.closes]
         guard = closing.guard
         if guard is not None and all(guard.allows(one, None) is False for one in closing.closes):
@@ -128,7 +128,7 @@ class Closes:
     ) -> tuple[list[CloseOutcome], Revision]:
         guard = closing.guard
         if guard is not None:
-            branches = self._replicator.state.state.branches
+            branches = self._replicator.machine.state.branches
             verdicts = [guard.allows(close, branches.get(close.branch_id)) for close in closes]
             if not all(verdicts):
                 return await self._close_allowed(closing, guard, closes, verdicts, deadline_s)
@@ -164,7 +164,7 @@ class Closes:
             _, revision = await self._writes.begin(
                 barrier, deadline_s, may_delay=closing.may_delay
             ).result()
-        state, late = self._replicator.state.state, []
+        state, late = self._replicator.machine.state, []
         for place in unknown:
             close = closes[place]
             branch, look_up = (

@@ -213,7 +213,7 @@ class Condition:
         self._watched: list[BranchId] = []
         self._gave_way = False
         self._has_expired = False
-        self._caller = absence.Caller.of(query.freshness, replicator.state.state)
+        self._caller = absence.Caller.of(query.freshness, replicator.machine.state)
         self.content = (
             self._caller,
             query.scope,
@@ -229,7 +229,7 @@ class Condition:
 
     def evaluate(self, wall_ms: int) -> bool:
         """Evaluates the condition. Returns True if it is over, with an answer or an error."""
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         if self.revision != state.revision:
             self._still_open = None
         self.revision = state.revision
@@ -269,7 +269,7 @@ class Condition:
 
     def is_blocked_at_a_glance(self) -> bool:
         """Returns whether one of the first few branches blocks it. Changes nothing."""
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         if any(self._is_missing(state, one) for one in self.required_branches[:WATCHED_MAX]):
             return True
         request, scope = state.requests.get(self.request_id), self.scope
@@ -420,7 +420,7 @@ class Condition:
         )
 
     def _find_still_open(self) -> tuple[list[BranchId], list[Branch]]:
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         missing = self.missing[:OPEN_BRANCHES_SHOWN_MAX]
         request = state.requests.get(self.request_id)
         if request is None:

@@ -83,7 +83,7 @@ class Descriptions:
             RequestNotFound, RequestExpired: there is nothing to describe (G5).
             VisibilityUnknown: the query has a scope, and a wait would fail like this (T3).
         """
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         if query.scope is not None:
             caller = Caller.of(query.freshness, state)
             if doubt := doubt_of_caller(state, query.request_id, caller, query.required_branches):
@@ -117,7 +117,7 @@ class Descriptions:
 
     def describe_wait(self, waiter: Waiter) -> BlockedWait:
         """Describes a parked wait, whose request may not be registered, and what blocks it."""
-        state, condition = self._replicator.state.state, waiter.condition
+        state, condition = self._replicator.machine.state, waiter.condition
         request_id, region = condition.request_id, condition.scope.region
         request = state.requests.get(request_id) or Request(request_id, 0, 0, 0)
         first = self._describe_parked(state, request, waiter, self._clock.monotonic_s())

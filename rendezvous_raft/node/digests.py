@@ -37,8 +37,8 @@ class Digests:
     def entry_applied(self) -> None:
         """Captures the state for a call at once. Its task would run only after further entries."""
         for call, revision in self._awaited.items():
-            if revision <= self._replicator.state.revision and not self._captured:
-                self._captured[call] = snapshot.Capture(self._replicator.state)
+            if revision <= self._replicator.machine.revision and not self._captured:
+                self._captured[call] = snapshot.Capture(self._replicator.machine)
 
     async def make(self, freshness: Freshness, deadline_s: float) -> tuple[Revision, str]:
         """Returns the revision of the state, once it is as fresh as asked, and its digest.
@@ -57,7 +57,7 @@ class Digests:
             async with self._one_at_a_time:
                 self._check_time(deadline_s)
                 if call not in self._captured:
-                    self._captured[call] = snapshot.Capture(self._replicator.state)
+                    self._captured[call] = snapshot.Capture(self._replicator.machine)
                 capture = self._captured[call]
                 return capture.revision, await self._digest_of(capture, deadline_s)
         finally:
@@ -78,5 +78,5 @@ class Digests:
         if self._clock.monotonic_s() >= deadline_s:
             raise errors.DeadlineExceeded(
                 "the digest was not finished in time; use a longer timeout",
-                revision=self._replicator.state.revision,
+                revision=self._replicator.machine.revision,
             )

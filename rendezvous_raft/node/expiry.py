@@ -59,18 +59,18 @@ class Expiry:
         """Drops what is due. Raises the errors of `Replicator.propose`."""
         self._limits = self._replicator.status().limits_in_force(self._own_limits)
         await self._expire(deadline_s)
-        while command := self._eviction(self._replicator.state.state):
+        while command := self._eviction(self._replicator.machine.state):
             if not await self._leaves_more(command, deadline_s):
                 break
 
     async def _expire(self, deadline_s: float) -> None:
         now_s, pacer, count = self._clock.monotonic_s, Pacer(), STEP_REQUESTS
         small_until_s = now_s() + SMALL_STEPS_S
-        while command := self._expiry(self._replicator.state.state, count):
+        while command := self._expiry(self._replicator.machine.state, count):
             proposed_s = now_s()
             if not await self._leaves_more(command, deadline_s):
                 return
-            if self._is_urgent(self._replicator.state.state):
+            if self._is_urgent(self._replicator.machine.state):
                 continue
             commit_s = now_s() - proposed_s
             await pacer.pause()
@@ -137,7 +137,7 @@ class Expiry:
     def _excess(self, state: State, share: float) -> int:
         """Returns by how many small requests the state exceeds a share of its limits."""
         excess_bytes = state.size_bytes - share * self._replicator.state_bytes_max
-        excess = len(state.requests) - share * self._replicator.state.limits.requests_open_max
+        excess = len(state.requests) - share * self._replicator.machine.limits.requests_open_max
         return round(max(excess, excess_bytes / (REQUEST_BYTES + BRANCH_BYTES)))
 
     def _waited_for(self, state: State) -> dict[RequestId, None]:

@@ -80,7 +80,7 @@ class GroupKeeper:
     @property
     def is_active(self) -> bool:
         """Whether every member of the cluster can apply the commands for groups."""
-        return self._replicator.state.state.version >= GROUPS_VERSION
+        return self._replicator.machine.state.version >= GROUPS_VERSION
 
     def join(
         self, key: SubscriptionKey, refused: Callable[[errors.RendezvousError], None]
@@ -103,11 +103,11 @@ class GroupKeeper:
 
     def is_member(self, membership: GroupMembership) -> bool:
         """Returns whether the membership is in the local replica."""
-        return membership.subscriber_id in self._replicator.state.state.group_members
+        return membership.subscriber_id in self._replicator.machine.state.group_members
 
     def count(self, group: GroupKey) -> int:
         """Returns the number of members in a group."""
-        return len(self._replicator.state.state.groups.get(group, ()))
+        return len(self._replicator.machine.state.groups.get(group, ()))
 
     def receives(
         self, membership: GroupMembership, branch_id: BranchId, tag: Tag, owners: Owners
@@ -122,13 +122,13 @@ class GroupKeeper:
             return True
         group = membership.group
         if group not in owners:
-            members = groups.members_of(self._replicator.state.state, group)
+            members = groups.members_of(self._replicator.machine.state, group)
             owners[group] = groups.owner_of(members, branch_id, tag)
         return owners[group] == membership.subscriber_id
 
     def end_members_of(self, nodes: Collection[str]) -> None:
         """Ends, in the background, all members of nodes that the leader has lost."""
-        members = self._replicator.state.state.group_members.values()
+        members = self._replicator.machine.state.group_members.values()
         gone = [member.subscriber_id for member in members if member.node in nodes]
         if gone:
             self._end_soon(gone)
@@ -140,7 +140,7 @@ class GroupKeeper:
         """
         if not self.is_active:
             return
-        members = self._replicator.state.state.group_members
+        members = self._replicator.machine.state.group_members
         for subscriber_id, membership in self._memberships.items():
             if subscriber_id not in members:
                 self._join_soon(membership)

@@ -131,7 +131,7 @@ class Housekeeping:
             pulse = Pulse(self._ids.command_id(), elapsed_ms)
             await self._replicator.propose(pulse, deadline_s=deadline_s)
             await self._expiry.run_once(deadline_s)
-            self._revision = self._replicator.state.revision
+            self._revision = self._replicator.machine.revision
         except errors.RendezvousError:
             # Without a quorum, time stops and nothing expires. The next run tries again.
             return
@@ -143,7 +143,7 @@ class Housekeeping:
         self._missed = missed
 
     def _has_anything_to_expire(self) -> bool:
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         return bool(
             state.requests
             or state.leases
@@ -156,10 +156,10 @@ class Housekeeping:
     async def _upgrade(self, status: ClusterStatus, deadline_s: float) -> None:
         """Activates the newest version of commands that all members know, and its memory (T6)."""
         version = status.command_version
-        if version > self._replicator.state.state.version:
+        if version > self._replicator.machine.state.version:
             activate = ActivateVersion(self._ids.command_id(), version)
             await self._replicator.propose(activate, deadline_s=deadline_s)
-        state, identity = self._replicator.state.state, identity_text(status.identity)
+        state, identity = self._replicator.machine.state, identity_text(status.identity)
         if state.version >= EVIDENCE_VERSION and (
             not state.past or state.past.identity != identity
         ):

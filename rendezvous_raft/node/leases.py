@@ -115,7 +115,7 @@ class LeaseKeeper:
         # The task of an ended wait may still be waiting for the answer to a renewal. That answer
         # never comes if an installed snapshot contains the renewal. So such a lease is not held.
         held = {lease.lease_id for lease in self._tasks.values() if not lease.has_ended}
-        for lease in self._replicator.state.state.leases.values():
+        for lease in self._replicator.machine.state.leases.values():
             if lease.node == self._name and lease.lease_id not in held:
                 command = EndWait(self._ids.command_id(), lease.lease_id)
                 ending = self._propose(command, self._ttl_ms / 1000)

@@ -42,7 +42,7 @@ class LookUps:
         """Notes that a wait misses a branch. The look-up continues when the wait has ended."""
         if branch_id in self._wanted or len(self._wanted) >= WANTED_MAX:
             return
-        service = service_to_ask(self._replicator.state.state, branch_id, scope)
+        service = service_to_ask(self._replicator.machine.state, branch_id, scope)
         if service is None or not self._is_due(branch_id):
             return
         self._wanted[branch_id] = WantedBranch(branch_id, request_id, service)
@@ -56,7 +56,7 @@ class LookUps:
             await asyncio.gather(self._asking, return_exceptions=True)
 
     def _is_due(self, branch_id: BranchId) -> bool:
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         look_up = state.look_ups.get(branch_id)
         is_recent = look_up is not None and look_up.time_ms > state.time_ms - REPEAT_MS
         return not is_recent and branch_id not in state.branches

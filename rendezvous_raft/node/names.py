@@ -65,7 +65,7 @@ class Names:
             await asyncio.gather(self._announcing, return_exceptions=True)
 
     def _lacking(self) -> tuple[tuple[Service, Region], ...]:
-        machine = self._replicator.state
+        machine = self._replicator.machine
         state = machine.state
         if state.past is None or state.announced_count >= machine.limits.announced_max:
             return ()
@@ -83,14 +83,14 @@ class Names:
 
     def of_branches(self, branches: Iterable[NewBranch]) -> tuple[UnannouncedName, ...]:
         """Returns the names of monitored branches that no monitor has announced (N3)."""
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         if not state.announced and not self.expects_monitors:
             return ()
         return self._report(_of_branches(state, branches))
 
     def of_wait(self, request_id: RequestId, scope: Scope) -> tuple[UnannouncedName, ...]:
         """Returns the names because of which a wait may overlook a write (N2)."""
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         request = state.requests.get(request_id)
         if _is_plainly_right(state, request, scope):
             return ()
@@ -104,7 +104,7 @@ class Names:
 
     def _knows_all_monitors(self) -> bool:
         is_announcing = self._announcing is not None and not self._announcing.done()
-        return self._replicator.state.state.past is not None and not is_announcing
+        return self._replicator.machine.state.past is not None and not is_announcing
 
 
 def _of_branches(state: State, branches: Iterable[NewBranch | Branch]) -> Iterator[UnannouncedName]:

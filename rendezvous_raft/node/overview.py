@@ -91,7 +91,7 @@ class Overview:
 
     def services(self) -> ServiceOverview:
         """Returns the monitors and the visibility lag of each service in each of its regions."""
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         places, has_more = _places(state)
         self._closed_up_to = {place: self._closed_up_to.get(place, 0) for place in places}
         oldest: dict[_Place, Branch | None] = {}

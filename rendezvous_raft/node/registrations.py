@@ -57,7 +57,7 @@ class Registrations:
         writers too, so it is enough that all members are known to support it.
         """
         return (
-            self.replicator.state.state.version >= WRITERS_VERSION
+            self.replicator.machine.state.version >= WRITERS_VERSION
             or self.replicator.status().command_version >= WRITERS_VERSION
         )
 
@@ -92,7 +92,7 @@ class Registrations:
 
     def _propose(self, admitted: _Admitted, deadline_s: float) -> Begun:
         """Proposes registrations of one caller in their order, and empties the list."""
-        may_merge = self.replicator.state.state.version >= BATCHES_VERSION
+        may_merge = self.replicator.machine.state.version >= BATCHES_VERSION
         may_delay = all(map(attrgetter("may_delay"), admitted))
         while admitted:
             room = self.limits.proposals_in_flight_max - self.admission.proposals

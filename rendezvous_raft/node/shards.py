@@ -55,24 +55,24 @@ class Shards:
     @property
     def name(self) -> str:
         """The name of this node's shard."""
-        sharding = self._replicator.state.state.sharding
+        sharding = self._replicator.machine.state.sharding
         return HOME if sharding is None else sharding.name
 
     @property
     def map(self) -> ShardMap:
         """The newest map that this node has."""
-        sharding = self._replicator.state.state.sharding
+        sharding = self._replicator.machine.state.sharding
         return _NO_SHARDS if sharding is None else sharding.map
 
     @property
     def is_sealed(self) -> bool:
         """Whether this shard has stopped answering for good."""
-        sharding = self._replicator.state.state.sharding
+        sharding = self._replicator.machine.state.sharding
         return sharding is not None and bool(sharding.sealed_at)
 
     def owns(self, request_id: str) -> bool:
         """Returns whether this node answers for a request."""
-        return owns(self._replicator.state.state.sharding, request_id)
+        return owns(self._replicator.machine.state.sharding, request_id)
 
     def identity_for(self, request_id: str) -> int:
         """Returns the identity under which this node answers for a request. 0: it does not."""
@@ -80,7 +80,7 @@ class Shards:
 
     def refuse_foreign(self, request_id: str) -> None:
         """Raises `WrongShard` unless this node answers for a request."""
-        if not owns(self._replicator.state.state.sharding, request_id):
+        if not owns(self._replicator.machine.state.sharding, request_id):
             raise wrong_shard(request_id)
 
     def check_close(self, request_id: str, branch_id: str) -> None:
@@ -90,7 +90,7 @@ class Shards:
         A generated id is unique, so its close may name only the shard.
         """
         self.refuse_foreign(request_id)
-        branch = self._replicator.state.state.branches.get(BranchId(branch_id))
+        branch = self._replicator.machine.state.branches.get(BranchId(branch_id))
         is_any = request_id.startswith(ANY_REQUEST) and is_generated(branch_id)
         if branch is not None and branch.request_id != request_id and not is_any:
             raise BranchNotFound(
@@ -109,7 +109,7 @@ class Shards:
 
     def has_twins(self, branch_id: BranchId) -> bool:
         """Returns whether a hand-over has left both a branch and a tombstone with this id."""
-        state = self._replicator.state.state
+        state = self._replicator.machine.state
         return branch_id in state.branches and branch_id in state.expired_branches
 
     def refuse_when_sealed(self) -> None:
@@ -120,7 +120,7 @@ class Shards:
     async def read(self, *, deadline_s: float) -> State:
         """Returns the state with every acknowledged change. Use it before any `await`."""
         await become_fresh(self._replicator, self._admission, Freshness(), deadline_s)
-        return self._replicator.state.state
+        return self._replicator.machine.state
 
     async def put(self, shard: Shard, expected_version: int, *, deadline_s: float) -> None:
         """Adds a shard to the map or changes it. Raises `AlreadyExists` for another version."""
@@ -143,7 +143,7 @@ class Shards:
         if not (self.is_sealed and self.name == name):
             await self._propose(SealShard(self._ids.command_id(), name), deadline_s)
         # What the parts contain is frozen, so a snapshot may replace this state in the meantime.
-        for number, part in enumerate(hand_over.parts(self._replicator.state.state)):
+        for number, part in enumerate(hand_over.parts(self._replicator.machine.state)):
             if number >= first_part:
                 yield part
             self._admission.refuse_new_calls()

@@ -67,7 +67,7 @@ class Urgency:
         # The registration could show that the branch is outside of the scope.
         if scope.tag or scope.zone is not None or scope.waiter_service or scope.wait_dependencies:
             return False
-        services = self._replicator.state.state.services_by_prefix.get(prefix, ())
+        services = self._replicator.machine.state.services_by_prefix.get(prefix, ())
         return not scope.services or any(service in scope.services for service in services)
 
     def block(self, call: Hashable) -> None:

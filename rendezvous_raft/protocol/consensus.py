@@ -193,8 +193,8 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
     """
 
     @property
-    def state(self) -> _MachineT_co:
-        """The local replica. Read it without an `await` in between, and never change it.
+    def machine(self) -> _MachineT_co:
+        """The local state machine. Read it without an `await` in between, and never change it.
 
         Do not keep a reference: installing a snapshot replaces the object. The revision never
         decreases while the process runs.

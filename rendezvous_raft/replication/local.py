@@ -75,8 +75,8 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
         self._entries = 0
 
     @property
-    def state(self) -> MachineT:
-        """See `Replicator.state`."""
+    def machine(self) -> MachineT:
+        """See `Replicator.machine`."""
         return self._replica.machine
 
     @property
@@ -143,7 +143,7 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
             role=Role.LEADER,
             term=1,
             leader=member.name if self._open else None,
-            revision=self.state.revision,
+            revision=self.machine.revision,
             commit_index=self._entries,
             applied_index=self._entries,
             log_entries=0,
@@ -183,7 +183,7 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
             term=1,
             machine=self._kind.name,
         )
-        return back_up(self._kind, self.state, Membership((self._member,)), frame)
+        return back_up(self._kind, self.machine, Membership((self._member,)), frame)
 
     def silent_founders(self) -> tuple[NodeName, ...]:
         """Raises `AlreadyExists`: a node in memory founds its cluster when it starts."""

@@ -321,7 +321,7 @@ class TestServer:
         self._node.wake()
 
     def _find_open(self, service: str, region: str) -> Iterator[Branch]:
-        for branch in self._node.node.replicator.state.state.branches.values():
+        for branch in self._node.node.replicator.machine.state.branches.values():
             if service in {"", branch.service} and branch.is_open_in(Region(region)):
                 yield branch
 

@@ -137,7 +137,7 @@ async def test_an_emptied_replica_gets_the_snapshot_with_the_answers(
             await until(lambda: b.state["snapshot_index"] >= covered)  # noqa: B023
         for one in (a, b):
             await one.server.node.take_snapshot()
-        assert 1 not in b.server.node.replicator.state.requests
+        assert 1 not in b.server.node.replicator.machine.requests
 
         await c.restart(emptied=True)
         await c.serves()

@@ -33,7 +33,7 @@ class Stream:
         limits, clock, ids = NodeLimits(**settings), LoopClock(), RandomIds()
         member = MemberConfig("n1", "eu", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
         self.engine = LocalReplicator(member, machine=STORE, limits=limits, clock=clock)
-        self.engine.state.state.version = self.version = version
+        self.engine.machine.state.version = self.version = version
         self.book, self.registry, self.results = Book(), MetricsRegistry(), {}
         self.node = Node(
             name="n1",
@@ -84,7 +84,7 @@ class Stream:
 
     @property
     def registered(self):
-        return [int(branch_id[1:]) for branch_id in self.engine.state.state.branches]
+        return [int(branch_id[1:]) for branch_id in self.engine.machine.state.branches]
 
     @property
     def codes(self):

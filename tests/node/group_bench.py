@@ -35,7 +35,7 @@ class Monitor:
             for one in watching.subscribers
             if one.membership is not None and one.membership.subscriber_id == self.subscriber_id
         ]
-        state = self.bench.engine.state.state
+        state = self.bench.engine.machine.state
         found = {b.branch_id for b in state.branches.values() if b.sequence in subscriber.sent}
         assert len(found) == sum(mask.bit_count() for mask in subscriber.sent._masks.values())
         return {*found}
@@ -118,16 +118,16 @@ class Cluster:
         )
 
     def members(self, bench: NodeBench | None = None) -> list[SubscriberId]:
-        return list((bench or self.benches[0]).engine.state.state.group_members)
+        return list((bench or self.benches[0]).engine.machine.state.group_members)
 
     def check(self) -> None:
         """All replicas are one, but for those that lag."""
-        states = [bench.engine.state.state for bench in self.benches]
+        states = [bench.engine.machine.state for bench in self.benches]
         assert len({snapshot.digest(state) for state in states}) == 1
 
     def shares(self, group: GroupKey = ("post", "eu", "g")) -> dict[SubscriberId, set[str]]:
         """What is open, by the member that it belongs to."""
-        state = self.benches[0].engine.state.state
+        state = self.benches[0].engine.machine.state
         shares: dict[SubscriberId, set[str]] = {name: set() for name in state.groups.get(group, ())}
         for branch in queries.branches_for_subscriber(state, group[0], group[1])[0]:
             members = groups.members_of(state, group)

@@ -30,7 +30,7 @@ OLD, NEW = (as_digits(BEGUN_MS + later) + "0" * 16 for later in (0, 1))
 @pytest.fixture
 async def state(bench):
     bench.elsewhere(ActivateVersion(b"1", EVIDENCE_VERSION), bench.registering())
-    state = bench.engine.state.state
+    state = bench.engine.machine.state
     state.past = Past("1", BEGUN_MS, forgotten=IdRange(BEGUN_MS, BEGUN_MS, has_chosen=True))
     return state
 
@@ -177,7 +177,7 @@ async def test_an_error_says_whether_the_request_is_known_to_have_nothing_open(
     bench.opened(request_id="closed")
     bench.opened(branch("b", monitored=False), request_id="open")
     bench.elsewhere(*[ExpireRequests(b"e", 0, 0, 1_000, (), 9)] * has_dropped)
-    found = absence.absence_error(bench.engine.state.state, request_id)
+    found = absence.absence_error(bench.engine.machine.state, request_id)
     assert (type(found), found.details) == (error, {"settled": "true"} if is_settled else {})
 
 

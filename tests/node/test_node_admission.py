@@ -98,7 +98,7 @@ async def test_proposals_in_flight_are_bounded(kind: str) -> None:
 
 async def test_a_limit_of_the_state_is_counted(bench: NodeBench) -> None:
     # semantics: L3
-    bench.engine.state.limits = bench.engine.state.limits.__class__(requests_open_max=1)
+    bench.engine.machine.limits = bench.engine.machine.limits.__class__(requests_open_max=1)
     await bench.register(branch("b1"))
     error = await failure_of(bench.register(branch("b2"), request_id="r2"))
     assert isinstance(error, errors.LimitExceeded)
@@ -111,7 +111,7 @@ async def test_a_full_state_refuses_registrations_until_requests_expire() -> Non
     # semantics: L3
     bench = NodeBench()
     await bench.register(branch("b1", "eu"))
-    bench.engine.state_bytes_max = bench.engine.state.state.size_bytes
+    bench.engine.state_bytes_max = bench.engine.machine.state.size_bytes
     for call in (
         bench.register(branch("b2")),
         bench.node.register_request(RequestId("r2"), deadline_s=bench.deadline_s),

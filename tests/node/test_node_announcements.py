@@ -69,7 +69,7 @@ async def test_a_forgotten_name_returns_with_the_housekeeping_if_its_monitor_liv
 
 
 async def test_nothing_is_proposed_while_the_state_has_no_room_for_names(bench):
-    bench.engine.state.limits = StateLimits(announced_max=1)
+    bench.engine.machine.limits = StateLimits(announced_max=1)
     bench.remembering(("mail", "eu"))
     bench.engine.holding = True
     await subscribe(bench, key())
@@ -94,7 +94,7 @@ async def test_a_node_that_drains_announces_nothing_more(bench):
     await bench.node.forget_names("post", "", deadline_s=bench.deadline_s)
     bench.node.begin_drain()
     await settle()
-    assert bench.engine.state.state.announced == {}
+    assert bench.engine.machine.state.announced == {}
 
 
 async def test_no_name_is_reported_while_an_announcement_is_on_its_way(bench):

@@ -158,7 +158,7 @@ async def test_what_fails_before_any_is_closed_is_definite(bench: NodeBench) -> 
 async def test_closes_of_an_expired_request_say_so(bench: NodeBench) -> None:
     # semantics: W5, G5, G5.1
     bench.opened(branch("b1", "eu"))
-    state = bench.engine.state.state
+    state = bench.engine.machine.state
     (request,) = state.requests.values()
     state.drop_request(request)
     state.expired_branches.add((request.branches[0].branch_id,), state.time_ms)

@@ -414,7 +414,7 @@ async def test_there_are_not_too_many_watches() -> None:
 async def test_what_is_overdue_has_no_time_left(bench: NodeBench) -> None:
     bench.opened(branch("b", "eu"))
     bench.elsewhere(BeginWait(b"w", "lease", R1, "other", scope(zone="z"), 1_000))
-    bench.engine.state.state.time_ms += 10**10
+    bench.engine.machine.state.time_ms += 10**10
     found = await bench.describe()
     assert (found.expires_in_s, found.waiters[0].lease_ends_in_s) == (0, 0)
 

@@ -28,7 +28,7 @@ def fill(bench: NodeBench) -> tuple[Revision, str]:
     """A state of several slices, and its digest."""
     for number in range(SLICES * ROWS_AT_ONCE):
         bench.opened(branch(f"b{number}", "eu"), request_id=f"r{number}")
-    machine = bench.engine.state
+    machine = bench.engine.machine
     return machine.revision, snapshot.digest(machine.state)
 
 
@@ -44,12 +44,12 @@ async def test_others_get_their_turn_and_change_nothing_of_it(bench: NodeBench) 
     assert await digest == expected
     assert bench.book.digests == [expected]
     assert now_s() - began_s >= SLICES * REST_S  # for the threads beside the loop
-    assert bench.engine.state.watchers == []
-    assert snapshot.digest(bench.engine.state.state) != expected[1]
+    assert bench.engine.machine.watchers == []
+    assert snapshot.digest(bench.engine.machine.state) != expected[1]
 
 
 async def test_a_coming_revision_is_captured_before_the_next_entry(bench: NodeBench) -> None:
-    machine = bench.engine.state
+    machine = bench.engine.machine
     wanted = Revision(machine.revision + 1)
     digest = bench.start(bench.node.digest(wanted, deadline_s=bench.deadline_s))
     await take_turns(2)
@@ -67,9 +67,9 @@ async def test_one_is_made_at_a_time(bench: NodeBench) -> None:
         bench.start(bench.node.digest(Revision(0), deadline_s=bench.deadline_s)) for _ in range(2)
     )
     await take_turns(2)
-    assert len(bench.engine.state.watchers) == 1
+    assert len(bench.engine.machine.watchers) == 1
     bench.opened(branch("new"), request_id="new")
-    machine = bench.engine.state
+    machine = bench.engine.machine
     second_of = machine.revision, snapshot.digest(machine.state)
     assert (await first, await second) == (first_of, second_of)
 
@@ -79,7 +79,7 @@ async def test_one_that_takes_too_long_is_given_up(bench: NodeBench) -> None:
     with pytest.raises(errors.DeadlineExceeded) as failed:
         await bench.node.digest(Revision(0), deadline_s=now_s())
     assert failed.value.definite
-    assert bench.engine.state.watchers == []
+    assert bench.engine.machine.watchers == []
 
 
 async def test_one_whose_time_ends_behind_another_copies_nothing(bench: NodeBench) -> None:
@@ -87,7 +87,7 @@ async def test_one_whose_time_ends_behind_another_copies_nothing(bench: NodeBenc
     first = bench.start(bench.node.digest(Revision(0), deadline_s=bench.deadline_s))
     late = bench.start(bench.node.digest(Revision(0), deadline_s=now_s() + REST_S))
     await take_turns(2)
-    bench.engine.state.watchers = Refusing(bench.engine.state.watchers)
+    bench.engine.machine.watchers = Refusing(bench.engine.machine.watchers)
     assert await first == expected
     with pytest.raises(errors.DeadlineExceeded):
         await late
@@ -106,14 +106,14 @@ async def test_one_that_is_cancelled_leaves_nothing_behind(bench: NodeBench) -> 
     await take_turns(2)
     digest.cancel()
     await take_turns(2)
-    assert bench.engine.state.watchers == []
+    assert bench.engine.machine.watchers == []
     assert await bench.node.digest(Revision(0), deadline_s=bench.deadline_s) == expected
 
 
 @pytest.mark.parametrize(("spare_rows", "rests"), [(0, 1), (1, 0)])
 async def test_a_digest_rests_only_after_a_whole_slice(bench, monkeypatch, spare_rows, rests):
     bench.opened(branch("b", "eu"))
-    capture = snapshot.Capture(bench.engine.state)
+    capture = snapshot.Capture(bench.engine.machine)
     monkeypatch.setattr(digests, "ROWS_AT_ONCE", len(list(capture.content())) + spare_rows)
     capture.close()
     assert (await timed(bench.node.digest(0, deadline_s=bench.deadline_s)))[1] == rests * REST_S

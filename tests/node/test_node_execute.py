@@ -89,7 +89,7 @@ async def test_writes_are_proposed_in_the_order_of_their_items(bench: NodeBench)
 async def test_a_registration_fails_on_its_own_or_with_its_command(
     bench: NodeBench, version: int, faults: int, expected: list[str]
 ) -> None:
-    bench.engine.state.state.version = version
+    bench.engine.machine.state.version = version
     for _ in range(faults):
         bench.engine.fail_next(errors.NoLeader("none"))
     conflicting, invalid = registration(3, "b2", "other"), registration(4, service="")

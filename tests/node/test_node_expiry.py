@@ -53,7 +53,7 @@ async def test_a_pulse_without_a_majority_is_given_up_after_two_intervals(bench)
 )
 async def test_time_passes_in_a_cluster_without_requests_until_the_last_thing_ends(bench, command):
     # semantics: L1
-    bench.engine.state.limits = StateLimits(look_up_ttl_ms=3_000)
+    bench.engine.machine.limits = StateLimits(look_up_ttl_ms=3_000)
     bench.remembering(("post", "eu"))
     bench.elsewhere(command)
     await bench.pulses(6)
@@ -61,7 +61,7 @@ async def test_time_passes_in_a_cluster_without_requests_until_the_last_thing_en
 
 
 async def test_the_first_command_of_a_cluster_gets_a_pulse_although_it_stored_nothing(bench):
-    bench.engine.state.state.version = bench.engine.command_version = 1
+    bench.engine.machine.state.version = bench.engine.command_version = 1
     bench.elsewhere(bench.closing(close("unknown")))
     await bench.pulses(4)
     assert bench.engine.times_of(Pulse) == [2]
@@ -70,7 +70,7 @@ async def test_the_first_command_of_a_cluster_gets_a_pulse_although_it_stored_no
 @pytest.mark.parametrize("version", [EVIDENCE_VERSION - 1, EVIDENCE_VERSION])
 async def test_the_past_begins_once_as_soon_as_all_members_can_keep_it(bench, version):
     # semantics: T6
-    bench.engine.state.state.version, bench.engine.command_version = 1, version
+    bench.engine.machine.state.version, bench.engine.command_version = 1, version
     await bench.pulses(3)
     assert bench.engine.times_of(BeginPast) == [1] * (version == EVIDENCE_VERSION)
 
@@ -81,7 +81,7 @@ async def test_a_restored_state_gets_a_past_of_its_new_cluster(bench):
     bench.engine.identity += 1
     await bench.pulses(3)
     assert bench.engine.times_of(BeginPast) == [1]
-    assert bench.engine.state.state.past.identity == identity_text(bench.engine.identity)
+    assert bench.engine.machine.state.past.identity == identity_text(bench.engine.identity)
 
 
 async def test_young_tombstones_cost_no_command():
@@ -99,14 +99,14 @@ async def stuck(bench, count, idle):
     for number in range(count):
         bench.opened(branch(f"b{number}", "eu"), request_id=f"r{number}")
     await bench.pulses(1)
-    bench.engine.state.state.time_ms += getattr(bench.limits, idle)
-    return bench.engine.state.state
+    bench.engine.machine.state.time_ms += getattr(bench.limits, idle)
+    return bench.engine.machine.state
 
 
 @pytest.mark.parametrize(("idle", "left"), [("open_ttl_ms", 15), ("settled_ttl_ms", 18)])
 async def test_too_many_requests_push_the_oldest_open_ones_out(bench, idle, left):
     # semantics: T2
-    bench.engine.state.limits = StateLimits(requests_open_max=20)
+    bench.engine.machine.limits = StateLimits(requests_open_max=20)
     state = await stuck(bench, 20, idle)
     await bench.pulses(2)
     assert list(state.requests) == [f"r{number}" for number in range(20 - left, 20)]
@@ -159,7 +159,7 @@ async def test_expiry_takes_small_steps_unless_they_cannot_keep_up(
     for number in range(2_000):
         bench.opened(branch(f"b{number}", monitored=False), request_id=f"r{number}")
     await bench.pulses(1)
-    state, propose = bench.engine.state.state, bench.engine.propose
+    state, propose = bench.engine.machine.state, bench.engine.propose
     state.time_ms += bench.limits.open_ttl_ms
     if is_nearly_full:
         bench.engine.state_bytes_max = state.size_bytes

@@ -91,7 +91,7 @@ async def test_who_resumes_in_a_group_is_listed_all_of_its_share(bench: NodeBenc
     await read_all(monitors)
     staying, leaving = monitors
     await leaving.reader.close()
-    resumed = Monitor(bench, key(group="g", resume=bench.engine.state.revision))
+    resumed = Monitor(bench, key(group="g", resume=bench.engine.machine.revision))
     resumed.watched = leaving.watched
     assert await read_all([staying, resumed]) == set(names(60))
     await staying.reader.close()
@@ -108,7 +108,7 @@ async def test_an_overflow_in_a_group_ends_only_who_is_too_slow() -> None:
     failures = [await failure_of(monitor.reader.read()) for monitor in monitors]
     assert all(isinstance(error, errors.SubscriptionOverflow) for error in failures)
     assert bench.node.statistics().subscribers == {}
-    assert len(bench.engine.state.state.branches) == 90
+    assert len(bench.engine.machine.state.branches) == 90
     (again,) = await joined(bench, 1)
     assert again.watched == set(names(90))
     await bench.close()
@@ -127,7 +127,7 @@ async def test_together_they_have_all_of_it_at_all_times(
     for step in range(80):
         match chance.choice(("join", "leave", "open", "open", "close")):
             case "join" if len(monitors) < 5:
-                revision = chance.choice((0, bench.engine.state.revision))
+                revision = chance.choice((0, bench.engine.machine.revision))
                 monitors += await joined(bench, 1, key(group="g", resume=revision))
             case "leave" if len(monitors) > 1:
                 await monitors.pop(chance.randrange(len(monitors))).reader.close()
@@ -137,7 +137,7 @@ async def test_together_they_have_all_of_it_at_all_times(
                 still_open.add(name)
             case "close" if still_open:
                 name = chance.choice(sorted(still_open))
-                where = "eu" if bench.engine.state.state.branches[name].regions else ""
+                where = "eu" if bench.engine.machine.state.branches[name].regions else ""
                 bench.elsewhere(bench.closing(close(name, where)))
                 still_open.discard(name)
         if monitors:

@@ -213,7 +213,7 @@ async def test_a_node_that_starts_anew_ends_the_memberships_of_its_earlier_life(
     cluster.opened(*(branch(name, "eu") for name in names(30)))
     await monitor.read()
     await advance(2)
-    state = bench.engine.state.state
+    state = bench.engine.machine.state
     assert [member.node for member in state.group_members.values()] == ["n9", "n2"]
     assert len(bench.engine.proposed_of(LeaveGroups)) == 1
     left = {member.subscriber_id for member in state.group_members.values() if member.node == "n9"}
@@ -429,7 +429,7 @@ async def test_a_member_is_remembered_to_have_many_branches_in_little_memory(
 async def test_a_group_that_is_full_says_which_limit(cluster: Cluster) -> None:
     # semantics: U5, L3, L3.1
     for bench in cluster.benches:
-        bench.engine.state.limits = StateLimits(members_per_group_max=1)
+        bench.engine.machine.limits = StateLimits(members_per_group_max=1)
     (one,) = await joined(cluster.benches[0])
     refused = Monitor(cluster.benches[1])
     error = await failure_of(refused.reader.read())
@@ -477,7 +477,7 @@ async def test_before_all_can_divide_every_member_gets_everything() -> None:
     # semantics: U5, U5.3
     cluster = Cluster(2)
     for bench in cluster.benches:
-        bench.engine.state.state.version = bench.engine.command_version = 1
+        bench.engine.machine.state.version = bench.engine.command_version = 1
     await cluster.open()
     monitors = [(await joined(bench))[0] for bench in cluster.benches]
     assert all(monitor.synced for monitor in monitors)
@@ -489,7 +489,7 @@ async def test_before_all_can_divide_every_member_gets_everything() -> None:
     # The last node is of the new version now: the leader knows, and all is divided from then on.
     cluster.benches[0].engine.command_version = 2
     await advance(3)
-    assert [bench.engine.state.state.version for bench in cluster.benches] == [2, 2]
+    assert [bench.engine.machine.state.version for bench in cluster.benches] == [2, 2]
     assert len(cluster.members()) == 2
     cluster.opened(*(branch(name, "eu") for name in names(60, first=30)))
     assert await read_all(monitors) == set(names(90))

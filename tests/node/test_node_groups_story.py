@@ -39,7 +39,7 @@ class Story:
             self.still_open.add(name)
         elif kind == "close" and self.still_open:
             name = chance.choice(sorted(self.still_open))
-            regions = cluster.benches[0].engine.state.state.branches[name].regions
+            regions = cluster.benches[0].engine.machine.state.branches[name].regions
             where = "eu" if regions else ""
             cluster.everywhere(cluster.benches[0].closing(close(name, where)))
             self.still_open.discard(name)

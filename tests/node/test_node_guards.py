@@ -95,7 +95,7 @@ async def test_only_an_allowed_close_releases_a_wait_early(bench, is_registered,
 async def test_callers_are_named_once_all_members_can_read_that(bench, missing, name, is_activated):
     version, status = WRITERS_VERSION - missing, bench.engine.status()
     bench.engine.status = lambda: replace(status, command_version=1 if is_activated else version)
-    bench.engine.state.state.version = version if is_activated else 1
+    bench.engine.machine.state.version = version if is_activated else 1
     registration = BranchRegistration("r1", (branch("b"),), caller="shop")
     await bench.node.register_branches(registration, deadline_s=bench.deadline_s)
     assert [one.caller for one in bench.engine.proposed_of(RegisterBranches)] == [name]
@@ -111,7 +111,7 @@ async def test_a_branch_that_is_not_in_the_state_is_judged_by_what_is_left_of_it
     """It has expired, or the monitors of a service look for it."""
     bench.remembering(("post", "eu"), ("mail", "eu"))
     if fate == "expired":
-        bench.engine.state.state.expired_branches.add(["b"], 0)
+        bench.engine.machine.state.expired_branches.add(["b"], 0)
     else:
         bench.elsewhere(LookUpBranches(b"1", (WantedBranch("b", R1, fate),), 0))
     assert await timed(guarded(bench, "b")) == (([outcome], revision), 0)

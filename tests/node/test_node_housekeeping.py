@@ -27,7 +27,7 @@ LIMITS = NodeLimits(
 async def bench() -> AsyncIterator[NodeBench]:
     """A node with short lives, whose pulse is given by hand."""
     bench = NodeBench(limits=LIMITS)
-    bench.engine.state.state.past = Past(identity_text(bench.engine.identity))
+    bench.engine.machine.state.past = Past(identity_text(bench.engine.identity))
     yield bench
     await bench.close()
 
@@ -57,7 +57,7 @@ async def test_time_is_what_the_leader_has_measured_since_its_last_pulse(bench: 
     await pulse(bench, 1.0)
     await pulse(bench, 1.25)
     assert elapsed(bench) == [1_000, 1_250]
-    assert bench.engine.state.state.time_ms == 2_250
+    assert bench.engine.machine.state.time_ms == 2_250
 
 
 async def test_the_leader_keeps_requests_for_the_agreed_time(bench: NodeBench) -> None:
@@ -66,9 +66,9 @@ async def test_the_leader_keeps_requests_for_the_agreed_time(bench: NodeBench) -
     bench.engine.status = lambda: replace(own(), adopted_limits=adopted)
     bench.opened(branch("b1"))
     await live(bench, 55)
-    assert bench.engine.state.state.requests
+    assert bench.engine.machine.state.requests
     await live(bench, 10)
-    assert not bench.engine.state.state.requests
+    assert not bench.engine.machine.state.requests
 
 
 async def test_a_long_pause_brings_no_more_than_the_cap(bench: NodeBench) -> None:
@@ -131,7 +131,7 @@ async def test_a_pulse_of_unknown_outcome_is_not_sent_again(bench: NodeBench) ->
     await pulse(bench)
     assert elapsed(bench) == [1_000, 1_000, 1_000]
     assert len({command.command_id for command in bench.engine.proposed}) == 3
-    assert bench.engine.state.state.time_ms == 2_000
+    assert bench.engine.machine.state.time_ms == 2_000
 
 
 async def test_without_a_majority_time_stands_still_and_the_pulse_goes_on(
@@ -145,10 +145,10 @@ async def test_without_a_majority_time_stands_still_and_the_pulse_goes_on(
     await advance(20)
     bench.engine.lose()
     bench.engine.holding = False
-    before_ms = bench.engine.state.state.time_ms
+    before_ms = bench.engine.machine.state.time_ms
     await advance(5)
     assert before_ms == 1_000
-    assert bench.engine.state.state.time_ms > before_ms
+    assert bench.engine.machine.state.time_ms > before_ms
 
 
 async def test_settled_requests_go_first_open_ones_later(bench: NodeBench) -> None:
@@ -157,11 +157,11 @@ async def test_settled_requests_go_first_open_ones_later(bench: NodeBench) -> No
     bench.opened(branch("b2"), request_id="open")
     bench.elsewhere(bench.closing(close("b1")))
     await live(bench, 20)
-    assert list(bench.engine.state.state.requests) == ["settled", "open"]
+    assert list(bench.engine.machine.state.requests) == ["settled", "open"]
     await live(bench, 1)
-    assert list(bench.engine.state.state.requests) == ["open"]
+    assert list(bench.engine.machine.state.requests) == ["open"]
     await live(bench, 20)
-    assert list(bench.engine.state.state.requests) == []
+    assert list(bench.engine.machine.state.requests) == []
     assert bench.book.expired == [("settled", 1), ("open", 1)]
 
 
@@ -178,7 +178,7 @@ async def test_tombstones_end_and_then_the_pulses_do(bench: NodeBench) -> None:
     # semantics: L2, L2.3
     bench.opened(branch("b1"))
     await live(bench, 41)
-    expired = bench.engine.state.state.expired_requests
+    expired = bench.engine.machine.state.expired_requests
     assert "r1" in expired
     await live(bench, 100)
     assert len(expired) == 0
@@ -189,7 +189,7 @@ async def test_tombstones_end_and_then_the_pulses_do(bench: NodeBench) -> None:
 
 async def test_rejected_writes_do_not_fill_an_empty_cluster(bench: NodeBench) -> None:
     # semantics: L3, 5.3
-    machine = bench.engine.state
+    machine = bench.engine.machine
     for _ in range(200):
         bench.elsewhere(bench.closing(close("unknown")))
         await pulse(bench)
@@ -208,10 +208,10 @@ async def test_a_request_with_a_waiter_here_stays(bench: NodeBench) -> None:
     bench.opened(branch("b2"), request_id="r2")
     call = await bench.blocked(bench.wait(scope(), timeout_s=300, deadline_s=now_s() + 300))
     await live(bench, 60)
-    assert list(bench.engine.state.state.requests) == ["r1"]
+    assert list(bench.engine.machine.state.requests) == ["r1"]
     call.cancel()
     await live(bench, 1)
-    assert bench.engine.state.state.requests == {}
+    assert bench.engine.machine.state.requests == {}
 
 
 async def test_a_request_with_a_waiter_elsewhere_stays(bench: NodeBench) -> None:
@@ -219,11 +219,11 @@ async def test_a_request_with_a_waiter_elsewhere_stays(bench: NodeBench) -> None
     bench.opened(branch("b1"))
     bench.engine.parked_by_others = (RequestId("r1"), RequestId("gone"))
     await live(bench, 60)
-    assert list(bench.engine.state.state.requests) == ["r1"]
+    assert list(bench.engine.machine.state.requests) == ["r1"]
     assert expiries(bench) == []
     bench.engine.parked_by_others = ()
     await live(bench, 1)
-    assert bench.engine.state.state.requests == {}
+    assert bench.engine.machine.state.requests == {}
 
 
 async def test_a_waiter_that_parks_during_the_pulse_is_seen(bench: NodeBench) -> None:
@@ -237,7 +237,7 @@ async def test_a_waiter_that_parks_during_the_pulse_is_seen(bench: NodeBench) ->
     bench.engine.holding = False
     bench.engine.commit()
     await pulsing
-    assert list(bench.engine.state.state.requests) == ["r1"]
+    assert list(bench.engine.machine.state.requests) == ["r1"]
 
 
 async def test_followers_report_what_is_waited_for(bench: NodeBench) -> None:
@@ -272,7 +272,7 @@ async def test_an_expiry_fits_into_a_command_however_many_wait(bench: NodeBench)
     (command,) = expiries(bench)
     assert command.keep == ()
     assert len(encode_command(command)) < COMMAND_BYTES_MAX
-    assert "old" not in bench.engine.state.state.requests
+    assert "old" not in bench.engine.machine.state.requests
 
 
 async def test_what_is_too_much_for_one_command_takes_more(bench: NodeBench) -> None:
@@ -284,7 +284,7 @@ async def test_what_is_too_much_for_one_command_takes_more(bench: NodeBench) -> 
         bench.opened(branch(f"b{i}"), request_id=f"r{i}")
     await live(bench, 11)
     assert len(expiries(bench)) == 3
-    assert bench.engine.state.state.requests == {}
+    assert bench.engine.machine.state.requests == {}
 
 
 async def test_an_expiry_that_fails_is_tried_at_the_next_pulse(bench: NodeBench) -> None:
@@ -298,11 +298,11 @@ async def test_an_expiry_that_fails_is_tried_at_the_next_pulse(bench: NodeBench)
     bench.engine.commit()
     assert await failure_of(pulsing) is None
     assert len(expiries(bench)) == 1
-    assert list(bench.engine.state.state.requests) == ["r1"]
+    assert list(bench.engine.machine.state.requests) == ["r1"]
     bench.engine.holding = False
     await live(bench, 1)
     assert len(expiries(bench)) == 2
-    assert bench.engine.state.state.requests == {}
+    assert bench.engine.machine.state.requests == {}
 
 
 async def test_the_pulse_ends_when_it_is_cancelled(bench: NodeBench) -> None:
@@ -333,6 +333,6 @@ async def test_a_pulse_that_fails_is_told_of_and_time_goes_on(
     bench.opened(branch("b1"))
     await advance(3.5)
     assert told == [fault]
-    assert bench.engine.state.state.time_ms >= 1_000
+    assert bench.engine.machine.state.time_ms >= 1_000
     loop.set_exception_handler(None)
     await bench.close()

@@ -29,12 +29,12 @@ async def test_a_blocked_wait_that_uses_s5_is_told_to_all(
     # semantics: R7
     bench.opened(branch("b1", "eu", zone="z"))
     call = await bench.blocked(bench.wait(in_scope))
-    (lease,) = bench.engine.state.state.leases.values()
+    (lease,) = bench.engine.machine.state.leases.values()
     assert (lease.request_id, lease.node, lease.scope) == ("r1", "n1", in_scope)
     bench.elsewhere(bench.closing(close("b1", "eu")))
     await call
     await settle()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
     assert (len(begun(bench)), len(ended(bench))) == (1, 1)
 
 
@@ -65,7 +65,7 @@ async def test_a_lease_is_renewed_while_the_wait_lasts(bench: NodeBench) -> None
     for _ in range(4):
         await advance(4.9)
         bench.elsewhere(Pulse(bench.ids.command_id(), 4_900))
-        assert len(bench.engine.state.state.leases) == 1
+        assert len(bench.engine.machine.state.leases) == 1
     ids = {command.lease_id for command in begun(bench)}
     assert len(ids) == 1
     assert len({command.command_id for command in begun(bench)}) == len(begun(bench)) == 6
@@ -79,9 +79,9 @@ async def test_a_lease_of_a_dead_node_ends_by_the_pulse(bench: NodeBench) -> Non
     )
     bench.elsewhere(dead)
     bench.elsewhere(Pulse(bench.ids.command_id(), 9_999))
-    assert list(bench.engine.state.state.leases) == ["l"]
+    assert list(bench.engine.machine.state.leases) == ["l"]
     bench.elsewhere(Pulse(bench.ids.command_id(), 1))
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
 
 
 async def test_a_wait_is_released_when_another_node_tells_of_its_own(bench: NodeBench) -> None:
@@ -103,7 +103,7 @@ async def test_a_cancelled_wait_ends_its_lease(bench: NodeBench) -> None:
     call = await bench.blocked(bench.wait(scope(zone="a")))
     call.cancel()
     await settle()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
     assert len(ended(bench)) == 1
     await advance(60)
     assert len(begun(bench)) == 1
@@ -115,7 +115,7 @@ async def test_a_timed_out_wait_ends_its_lease(bench: NodeBench) -> None:
     answer = await bench.wait(scope(zone="a"), timeout_s=1)
     assert answer.outcome is WaitOutcome.TIMED_OUT
     await settle()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
 
 
 async def test_a_wait_does_not_wait_for_its_lease(bench: NodeBench) -> None:
@@ -135,9 +135,9 @@ async def test_a_lease_that_could_not_be_told_is_told_at_the_next_renewal(
     bench.opened(branch("b1", zone="z"))
     bench.engine.fail_next(errors.NoLeader("none"))
     await bench.blocked(bench.wait(scope(zone="a")))
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
     await advance(3.4)
-    assert len(bench.engine.state.state.leases) == 1
+    assert len(bench.engine.machine.state.leases) == 1
 
 
 async def test_an_end_that_got_lost_is_said_again(bench: NodeBench) -> None:
@@ -148,13 +148,13 @@ async def test_an_end_that_got_lost_is_said_again(bench: NodeBench) -> None:
     bench.engine.fail_next(errors.LeaderChanged("lost"))
     call.cancel()
     await settle()
-    assert len(bench.engine.state.state.leases) == 1
+    assert len(bench.engine.machine.state.leases) == 1
     for _ in ("the upgrade of the state", "the end of the lease"):
         bench.engine.fail_next(errors.NoLeader("none yet"))
     for left in (1, 0):
         await bench.node._housekeeping.run_once()
         await settle()
-        assert len(bench.engine.state.state.leases) == left
+        assert len(bench.engine.machine.state.leases) == left
     assert now_s() == 1_000
     await bench.blocked(bench.wait(scope(zone="a")))
 
@@ -171,10 +171,10 @@ async def test_a_lease_whose_begin_is_never_answered_ends_with_its_wait(bench: N
     bench.engine.holding = False
     call.cancel()
     await settle()
-    assert len(bench.engine.state.state.leases) == 1
+    assert len(bench.engine.machine.state.leases) == 1
     bench.node._leases.end_strays()
     await settle()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
 
 
 async def test_a_node_that_starts_anew_ends_the_leases_of_its_earlier_life(
@@ -190,7 +190,7 @@ async def test_a_node_that_starts_anew_ends_the_leases_of_its_earlier_life(
     mine = await bench.blocked(bench.wait(scope(zone="a")))
     await bench.node._housekeeping.run_once()
     await settle()
-    assert [lease.node for lease in bench.engine.state.state.leases.values()] == ["n9", "n1"]
+    assert [lease.node for lease in bench.engine.machine.state.leases.values()] == ["n9", "n1"]
     assert len(ended(bench)) == 1
     assert not mine.done()
     await bench.node._housekeeping.run_once()
@@ -211,7 +211,7 @@ async def test_strays_are_ended_once_at_a_time(bench: NodeBench) -> None:
     bench.engine.holding = False
     bench.engine.commit()
     await settle()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
 
 
 async def test_an_end_that_got_lost_with_its_node_is_ended_by_the_pulse(bench: NodeBench) -> None:
@@ -221,9 +221,9 @@ async def test_an_end_that_got_lost_with_its_node_is_ended_by_the_pulse(bench: N
     bench.engine.fail_next(errors.LeaderChanged("lost"))
     call.cancel()
     await settle()
-    assert len(bench.engine.state.state.leases) == 1
+    assert len(bench.engine.machine.state.leases) == 1
     bench.elsewhere(Pulse(bench.ids.command_id(), 10_000))
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
 
 
 def told_elsewhere(bench: NodeBench, in_scope: Scope, lease_id: str = "l") -> BeginWait:
@@ -305,7 +305,7 @@ async def test_waits_for_the_same_share_a_lease(bench: NodeBench) -> None:
     for call in calls[1:]:
         call.cancel()
     await settle()
-    assert len(bench.engine.state.state.leases) == 1
+    assert len(bench.engine.machine.state.leases) == 1
     calls[0].cancel()
     await settle()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}

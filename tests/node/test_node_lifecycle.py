@@ -208,7 +208,7 @@ async def test_a_drain_ends_what_waits_for_a_registration(bench: NodeBench) -> N
         assert error.definite
         assert error.retryable
     assert now_s() == 1_000
-    assert bench.engine.state.state.branches == {}
+    assert bench.engine.machine.state.branches == {}
     bench.nothing_is_left()
 
 
@@ -252,9 +252,9 @@ async def test_closing_ends_leases_before_the_engine(bench: NodeBench) -> None:
     # semantics: R7, R7.1
     bench.opened(branch("b1", zone="a"))
     await bench.blocked(bench.wait(scope(zone="")))
-    assert len(bench.engine.state.state.leases) == 1
+    assert len(bench.engine.machine.state.leases) == 1
     await bench.node.close()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
     assert bench.engine.closed
     assert len(bench.engine.proposed_of(EndWait)) == 1
 
@@ -318,7 +318,7 @@ async def test_the_digest_is_of_a_state_that_is_new_enough(bench: NodeBench) -> 
     digest = bench.node.digest(Revision(1), deadline_s=bench.deadline_s)
     call = await bench.blocked(digest)
     bench.engine.catch_up()
-    assert await call == (1, snapshot.digest(bench.engine.state.state))
+    assert await call == (1, snapshot.digest(bench.engine.machine.state))
     late = bench.node.digest(Revision(2), deadline_s=now_s() + 1)
     assert isinstance(await failure_of(late), errors.DeadlineExceeded)
 

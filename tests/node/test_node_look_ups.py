@@ -137,7 +137,7 @@ async def test_a_look_up_ends_at_a_revision_from_which_a_resumed_stream_misses_n
 ):
     # semantics: U1.3
     look_up(bench, f"b{place}")
-    reader, first = Reader(bench, key()), bench.engine.state.revision + 1
+    reader, first = Reader(bench, key()), bench.engine.machine.revision + 1
     await reader.read()
     singles = [bench.registering(branch(f"b{n}", "eu"), request_id=f"r{n}") for n in range(3)]
     many = batches.merge(b"many", singles, at_ms=0, caller="", bytes_max=2**20)
@@ -187,7 +187,7 @@ async def test_a_wait_notices_that_the_horizon_has_passed_its_branch(bench):
     now_ms = bench.clock.wall_ms()
     wait = await bench.blocked(bench.wait(EU, required=(f"post-{ulid(now_ms)}",)))
     await advance(1)
-    bench.engine.state.state.past.horizons["post-"] = now_ms
+    bench.engine.machine.state.past.horizons["post-"] = now_ms
     await bench.pulses(1)
     answer = await wait
     assert (answer.outcome, answer.blocked_for_s) == (WaitOutcome.BLOCKED, 2)

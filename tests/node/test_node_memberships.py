@@ -73,12 +73,12 @@ async def test_many_members_take_several_commands(bench, monkeypatch):
     await keep_house(bench)
     await bench.node.close()
     assert sizes(bench, RenewMembers) == sizes(bench, LeaveGroups) == [2, 2, 1]
-    assert bench.engine.state.state.group_members == {}
+    assert bench.engine.machine.state.group_members == {}
 
 
 async def test_a_cluster_that_is_too_old_for_groups_gets_none_of_their_commands(bench):
     # semantics: U5.3
-    bench.engine.state.state.version = GROUPS_VERSION - 1
+    bench.engine.machine.state.version = GROUPS_VERSION - 1
     (monitor,) = await joined(bench)
     await keep_house(bench)
     await monitor.reader.close()
@@ -115,7 +115,7 @@ async def test_a_member_that_was_removed_joins_again_at_once(bench):
     (monitor,) = await joined(bench)
     bench.elsewhere(LeaveGroups(b"leader", (monitor.subscriber_id,)))
     await settle()
-    assert list(bench.engine.state.state.group_members) == [monitor.subscriber_id]
+    assert list(bench.engine.machine.state.group_members) == [monitor.subscriber_id]
 
 
 async def test_one_command_can_change_the_shares_of_several_groups(bench):

@@ -115,7 +115,7 @@ async def test_a_wait_that_asks_again_replaces_its_lease(bench):
     await blocks_elsewhere(bench)
     first, second = (one.lease_id for one in bench.engine.proposed_of(BeginWait))
     assert [one.lease_id for one in bench.engine.proposed_of(EndWait)] == [first]
-    assert list(bench.engine.state.state.leases) == ["far", second]
+    assert list(bench.engine.machine.state.leases) == ["far", second]
 
 
 async def test_a_service_gives_way_to_another_one_that_waits_for_it(bench):
@@ -182,6 +182,6 @@ async def test_abandoned_leases_are_ended_a_few_at_a_time(bench, monkeypatch):
 async def test_a_keeper_that_closes_ends_the_leases_that_are_still_held(bench):
     keeper = leases.LeaseKeeper("n1", bench.engine, bench.limits, bench.clock, bench.ids)
     keeper.begin(R1, GREATER)
-    await settle(lambda: bool(bench.engine.state.state.leases))
+    await settle(lambda: bool(bench.engine.machine.state.leases))
     bench.start(keeper.close())
-    await settle(lambda: not bench.engine.state.state.leases)
+    await settle(lambda: not bench.engine.machine.state.leases)

@@ -11,7 +11,7 @@ from rendezvous_raft.node.names import REPORTED_MAX, Names, nearest
 
 @pytest.fixture
 async def names(bench):
-    state = bench.engine.state.state
+    state = bench.engine.machine.state
     state.past = Past("1")
     for name in ("post", "eu"), ("post", "us"), ("mail", "ap"):
         state.add_name(*name)

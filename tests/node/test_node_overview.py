@@ -141,7 +141,7 @@ async def test_only_what_exceeds_a_limit_is_left_out(
     for service in "abcde"[:services]:
         if is_idle:
             for region in "xyz"[:regions]:
-                bench.engine.state.state.add_name(service, region)
+                bench.engine.machine.state.add_name(service, region)
         else:
             bench.opened(branch(service, *"xyz"[:regions], service=service))
     found = bench.node.overview.services()

@@ -185,7 +185,7 @@ async def test_a_glance_follows_dependencies_only_in_a_small_request(
 
 @pytest.mark.parametrize("given_up", [0, 1, 3])
 async def test_each_part_of_a_batch_is_reported_once(bench, given_up):
-    bench.engine.state.state.version, bench.engine.holding = BATCHES_VERSION, True
+    bench.engine.machine.state.version, bench.engine.holding = BATCHES_VERSION, True
     batch = [BranchRegistration(name, (branch(name),)) for name in "abc"]
     (write,) = bench.node.begin_registrations(batch, bench.deadline_s)
     for place in range(given_up):

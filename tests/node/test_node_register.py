@@ -27,7 +27,7 @@ async def test_branches_create_their_request_and_are_stamped(bench: NodeBench) -
     (command,) = bench.engine.proposed
     assert isinstance(command, RegisterBranches)
     assert command.at_ms == bench.clock.wall_ms()
-    assert list(bench.engine.state.state.branches) == ["b1", "b2"]
+    assert list(bench.engine.machine.state.branches) == ["b1", "b2"]
     assert bench.book.registered == [("post", 2)]
     assert bench.book.proposals == ["applied"]
 
@@ -38,7 +38,7 @@ async def test_a_rejection_is_an_error_and_changes_nothing(bench: NodeBench) -> 
     with pytest.raises(errors.AlreadyExists) as failed:
         await bench.register(branch("b2", "eu"), branch("b1", "us"))
     assert failed.value.revision == 2
-    assert list(bench.engine.state.state.branches) == ["b1"]
+    assert list(bench.engine.machine.state.branches) == ["b1"]
     assert bench.book.proposals == ["applied", "rejected"]
 
 
@@ -54,7 +54,7 @@ async def test_an_unknown_parent_is_not_found_at_once(bench: NodeBench) -> None:
     # semantics: W2, W2.3
     with pytest.raises(errors.BranchNotFound, match="p1"):
         await bench.register(branch("b1", parent="p1"))
-    assert R1 not in bench.engine.state.state.requests
+    assert R1 not in bench.engine.machine.state.requests
     assert len(bench.engine.proposed) == 1
 
 
@@ -65,7 +65,7 @@ async def test_a_parent_is_awaited_and_the_registration_tried_again(bench: NodeB
     assert not call.done()
     bench.opened(branch("p1"))
     assert await call == 3
-    assert "b1" in bench.engine.state.state.branches
+    assert "b1" in bench.engine.machine.state.branches
     assert len(bench.engine.proposed) == 2
     bench.nothing_is_left()
 
@@ -79,7 +79,7 @@ async def test_every_parent_is_awaited(bench: NodeBench) -> None:
     assert not call.done()
     bench.opened(branch("p1"))
     await call
-    assert list(bench.engine.state.state.branches) == ["p2", "p1", "b1", "b2", "b3"]
+    assert list(bench.engine.machine.state.branches) == ["p2", "p1", "b1", "b2", "b3"]
 
 
 async def test_patience_ends(bench: NodeBench) -> None:
@@ -146,7 +146,7 @@ async def test_a_parent_that_a_snapshot_brings_ends_the_patience(bench: NodeBenc
     bench.engine.catch_up_by_snapshot()
     bench.engine.lagging = False
     await call
-    assert bench.engine.state.state.branches[BranchId("b1")].parent_branch_id == "p1"
+    assert bench.engine.machine.state.branches[BranchId("b1")].parent_branch_id == "p1"
 
 
 async def test_the_outcome_of_a_failed_proposal_is_told(bench: NodeBench) -> None:

@@ -65,7 +65,7 @@ async def test_a_subscriber_that_resumes_after_any_event_misses_no_later_part(be
     await reader.read_nowait()
     bench.elsewhere(LookUpBranches(new_id(), wanted, now_ms), bench.closing(close("b0", "eu")))
     await reader.read_nowait()
-    first = bench.engine.state.revision + 1
+    first = bench.engine.machine.revision + 1
     bench.elsewhere(many(bench, *(branch(f"b{number}", "eu") for number in range(3))))
     events = await reader.read_nowait()
     assert [(isinstance(one, BranchIsOpen), one.branch_id, one.revision) for one in events] == [
@@ -125,6 +125,6 @@ async def test_a_watch_that_awaits_its_request_wakes(bench: NodeBench):
 
 @pytest.mark.parametrize("known", [2, 4, 5, 6])
 async def test_the_leader_activates_the_newest_version_that_all_members_know(bench, known):
-    bench.engine.state.state.version, bench.engine.command_version = 1, known
+    bench.engine.machine.state.version, bench.engine.command_version = 1, known
     await bench.node.keep_house()
-    assert bench.engine.state.state.version == known
+    assert bench.engine.machine.state.version == known

@@ -107,7 +107,7 @@ async def play(form, seed):
     assert stream.node.statistics().proposals_in_flight == 0
     stored = [
         (b.branch_id, b.request_id, b.revision, b.service, b.tag, b.regions, b.locator, b.monitored)
-        for b in stream.engine.state.state.branches.values()
+        for b in stream.engine.machine.state.branches.values()
     ]
     methods, codes = ("RegisterBranch", "RegisterBranches"), ("OK", "CANCELLED", "ALREADY_EXISTS")
     counted = [stream.handled(method, code) for method in methods for code in codes]
@@ -153,7 +153,7 @@ async def test_different_series_and_items_share_a_command_but_no_result(stream):
     assert stream.queued == [7]
     await stream.commit()
     assert [one.series for one in stream.results.values()] == [[0, 1, 2], [3, 4, 5], []]
-    stored = stream.engine.state.state.branches.values()
+    stored = stream.engine.machine.state.branches.values()
     assert [one.service for one in stored] == ["post"] * 3 + ["like"] * 4
     assert [(one.branch_id, one.revision) for one in answers(stream, calls).values()] == [
         (one.branch_id, one.revision) for one in stored

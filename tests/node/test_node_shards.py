@@ -93,7 +93,7 @@ async def test_a_hand_over_continues_at_any_part_and_seals_once(bench, monkeypat
     bench.opened(branch("b", "eu"), request_id=IN_S2)
     parts = await parts_of(bench)
     assert len(parts) > 2
-    assert parts == list(hand_over.parts(bench.engine.state.state))
+    assert parts == list(hand_over.parts(bench.engine.machine.state))
     assert await parts_of(bench, 2) == parts[2:]
     assert len(bench.engine.proposed_of(SealShard)) == 1
     with pytest.raises(errors.InvalidArgument, match="not the shard that the call names"):
@@ -108,7 +108,7 @@ async def test_a_hand_over_continues_at_any_part_and_seals_once(bench, monkeypat
 async def test_the_first_command_for_shards_activates_their_version(
     bench, active, known, activations
 ):
-    bench.engine.state.state.version = SHARDS_VERSION + active
+    bench.engine.machine.state.version = SHARDS_VERSION + active
     bench.engine.command_version = SHARDS_VERSION + known
     error = await failure_of(bench.node.shards.set_note("new", "", deadline_s=bench.deadline_s))
     assert isinstance(error, errors.Unavailable) if activations is None else error is None
@@ -120,12 +120,12 @@ async def test_commands_for_shards_wait_until_the_cluster_has_its_own_past(bench
     if is_restored:
         bench.engine.identity = OTHER
     else:
-        bench.engine.state.state.past = None
+        bench.engine.machine.state.past = None
     with pytest.raises(errors.Unavailable, match="not ready for shards"):
         await bench.node.shards.set_note("new", "", deadline_s=bench.deadline_s)
     await bench.node.keep_house()
     await bench.node.shards.set_note("new", "", deadline_s=bench.deadline_s)
-    assert bench.engine.state.state.sharding.note == "new"
+    assert bench.engine.machine.state.sharding.note == "new"
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ async def test_commands_for_shards_wait_until_the_cluster_has_its_own_past(bench
 )
 async def test_only_the_adopter_answers_under_the_identity_of_a_shard(bench, adopter, identity):
     retired = {} if adopter is None else {"s2": Retired(OTHER, adopter)}
-    bench.engine.state.state.sharding = Sharding(retired=retired)
+    bench.engine.machine.state.sharding = Sharding(retired=retired)
     shards = bench.node.shards
     assert (shards.owns(IN_S2), shards.identity_for(IN_S2)) == (bool(identity), identity)
     assert shards.identity_for("r1") == IDENTITY
@@ -157,7 +157,7 @@ async def test_no_read_waits_for_a_revision_of_a_shard_that_was_given_up(
     bench, adopter, identity, ahead, error
 ):
     bench.opened(request_id=IN_S2)
-    state = bench.engine.state.state
+    state = bench.engine.machine.state
     state.sharding = Sharding(retired={"s2": Retired(OTHER, adopter)})
     freshness = Freshness(Consistency.SESSION, state.revision + ahead, identity)
     read = bench.node.describe(
@@ -197,7 +197,7 @@ async def test_a_close_names_the_request_of_its_branch_unless_the_id_is_unique(
 
 async def test_a_branch_and_a_tombstone_with_one_id_are_two_uses(bench):
     bench.opened(branch("live"), branch("both"))
-    bench.engine.state.state.expired_branches.add(["both", "gone"], 0)
+    bench.engine.machine.state.expired_branches.add(["both", "gone"], 0)
     shards, ids = bench.node.shards, ["live", "both", "gone", "new"]
     assert await shards.count_uses(ids, deadline_s=bench.deadline_s) == [1, 2, 1, 0]
     assert list(filter(shards.has_twins, ids)) == ["both"]

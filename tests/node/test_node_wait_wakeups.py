@@ -150,7 +150,7 @@ async def test_a_cancel_at_any_turn_leaves_nothing_behind(bench: NodeBench, turn
     assert call.cancelled()
     assert bench.book.waits in ([("cancelled", "", False)], [])
     bench.nothing_is_left()
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
 
 
 async def test_the_predicate_is_looked_at_before_the_clock(bench: NodeBench) -> None:
@@ -496,5 +496,5 @@ async def test_a_wait_that_leaves_before_its_turn_is_never_evaluated(bench, busy
         call.cancel()
     await advance(1)
     assert len(busy) == evaluated < 20
-    assert bench.engine.state.state.leases == {}
+    assert bench.engine.machine.state.leases == {}
     bench.nothing_is_left()

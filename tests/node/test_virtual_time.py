@@ -90,5 +90,5 @@ async def test_the_replicator_follows_its_script(bench: NodeBench) -> None:
     barrier = await bench.blocked(port.read_barrier(deadline_s=bench.deadline_s))
     engine.catch_up_by_snapshot()
     await barrier
-    assert list(engine.state.state.branches) == ["b1", "b2"]
+    assert list(engine.machine.state.branches) == ["b1", "b2"]
     assert isinstance(await failure_of(calls[1]), errors.ProposalTimeout)

@@ -66,7 +66,7 @@ async def test_the_file_contains_the_state(
     assert received[-1].sha256 == hashlib.sha256(content).hexdigest()
     (tmp_path / "backup").write_bytes(content)
     saved = read_backup(tmp_path / "backup", STORE)
-    state = server.node.replicator.state.state
+    state = server.node.replicator.machine.state
     assert saved.machine.state.requests.keys() == state.requests.keys()
     assert received[-1].revision == saved.machine.revision == state.revision == 5
     assert saved.membership.names() == (server.node.name,)
@@ -78,7 +78,7 @@ async def test_a_client_that_stops_reading_ends_the_transfer(
 ) -> None:
     monkeypatch.setattr(admin_service, "UNREAD_S_MAX", 0.2)
     await register(channel, 40, requests=40)  # 20 MB, more than the buffers on the way
-    machine = server.node.replicator.state
+    machine = server.node.replicator.machine
     call = AdminServiceStub(channel).SaveSnapshot(admin_pb.SaveSnapshotRequest())
     await call.read()
     assert machine.watchers
@@ -99,7 +99,7 @@ async def test_a_client_that_leaves_ends_the_transfer(
     server: Server, channel: grpc.aio.Channel
 ) -> None:
     await register(channel, 40, requests=40)
-    machine = server.node.replicator.state
+    machine = server.node.replicator.machine
     call = AdminServiceStub(channel).SaveSnapshot(admin_pb.SaveSnapshotRequest())
     await call.read()
     assert machine.watchers

@@ -52,7 +52,7 @@ async def start_server(stack, config, **closing):
 async def activate_commands(node):
     """Returns when a new cluster of one node has activated the commands that keep evidence."""
     await node.keep_house()
-    await until(lambda: node.replicator.state.state.past is not None, "the activation")
+    await until(lambda: node.replicator.machine.state.past is not None, "the activation")
 
 
 class JumpingClock(LoopClock):
@@ -107,7 +107,7 @@ class VirtualCluster:
 
     @property
     def state(self):
-        return self.engine.state.state
+        return self.engine.machine.state
 
     def backup(self):
         return msgpack.packb(list(snapshot.rows(self.state)))

@@ -167,7 +167,7 @@ class _Wait:
     def _check_services(self) -> None:
         """A mistyped service selects no marker, and no wait for an unknown request reports it."""
         for service in self._query.services:
-            if service not in self._node.replicator.state.state.announced:
+            if service not in self._node.replicator.machine.state.announced:
                 raise _unknown_name(service, "")
 
     def _selected(self, markers: Iterable[Marker]) -> list[str]:

@@ -87,7 +87,7 @@ async def live(cluster: RaftCluster) -> dict[str, object]:
     await fill(leader, "after")
     again = cluster.make(name)
     replaced: list[int] = []
-    again.set_listener(lambda _batch: None, lambda: replaced.append(again.state.revision))
+    again.set_listener(lambda _batch: None, lambda: replaced.append(again.machine.revision))
     await again.open()
     await again.wait_applied(taken.revision, deadline_s=soon_s())
     await cluster.converged()
@@ -102,7 +102,7 @@ async def live(cluster: RaftCluster) -> dict[str, object]:
     await cluster.converged()
     engine = await cluster.leader()
     return {
-        "branches": len(engine.state.state.branches),
+        "branches": len(engine.machine.state.branches),
         "installed": replaced,
         "snapshot_bytes": taken.size_bytes,
     }

@@ -41,7 +41,7 @@ def briefly_s() -> float:
 
 
 def digest(engine: Replicator) -> str:
-    return snapshot.digest(engine.state.state)
+    return snapshot.digest(engine.machine.state)
 
 
 @contextmanager
@@ -191,7 +191,7 @@ class RaftCluster:
     async def converged(self) -> None:
         """Waits until all that run have applied the same."""
         await until(
-            lambda: len({engine.state.revision for engine in self.engines.values()}) == 1,
+            lambda: len({engine.machine.revision for engine in self.engines.values()}) == 1,
             "equal revisions",
         )
         assert len({digest(engine) for engine in self.engines.values()}) == 1

@@ -75,7 +75,7 @@ class ReplicatorContract:
             applied = await engine.propose(request(f"r{number}"), deadline_s=soon_s())
             assert applied.result == RequestRegistered(RequestId(f"r{number}"), created=True)
             assert applied.revision > revision
-            assert engine.state.revision >= applied.revision
+            assert engine.machine.revision >= applied.revision
             revision = applied.revision
 
     async def test_proposals_of_a_node_are_applied_in_order(self, engines: Engines) -> None:
@@ -86,7 +86,7 @@ class ReplicatorContract:
         applied = await asyncio.gather(*calls)
         revisions = [answer.revision for answer in applied]
         assert revisions == sorted(revisions)
-        assert list(engines.any.state.state.branches) == names
+        assert list(engines.any.machine.state.branches) == names
 
     async def test_the_listener_is_told_before_the_proposer(self, engines: Engines) -> None:
         told: list[tuple[Revision, ...]] = []
@@ -96,7 +96,7 @@ class ReplicatorContract:
         def listen(batch: Sequence[Applied]) -> None:
             told.append(tuple(applied.revision for applied in batch))
             # In the turn of the change: the state is that after the batch.
-            assert engine.state.revision == batch[-1].revision
+            assert engine.machine.revision == batch[-1].revision
 
         engine.set_listener(listen, lambda: None)
 
@@ -118,8 +118,8 @@ class ReplicatorContract:
             applied = await writer.propose(request(f"r{number}"), deadline_s=soon_s())
             for reader in engines.all:
                 await reader.read_barrier(deadline_s=soon_s())
-                assert reader.state.revision >= applied.revision
-                assert f"r{number}" in reader.state.state.requests
+                assert reader.machine.revision >= applied.revision
+                assert f"r{number}" in reader.machine.state.requests
 
     async def test_many_read_barriers_at_once(self, engines: Engines) -> None:
         for engine in engines.all:
@@ -129,13 +129,13 @@ class ReplicatorContract:
         # semantics: G3.2
         for engine in engines.all:
             await engines.any.read_barrier(deadline_s=soon_s())
-            revision = Revision(engines.any.state.revision + 1)
+            revision = Revision(engines.any.machine.revision + 1)
             waiting = asyncio.gather(engine.wait_applied(revision, deadline_s=soon_s()))
             await asyncio.sleep(0)
             assert not waiting.done()
             await engines.any.propose(Barrier(IDS.command_id()), deadline_s=soon_s())
             await waiting
-            assert engine.state.revision >= revision
+            assert engine.machine.revision >= revision
             await engine.wait_applied(revision, deadline_s=0.0)
 
     async def test_wait_applied_ends_definitely_at_its_deadline(self, engines: Engines) -> None:
@@ -143,7 +143,7 @@ class ReplicatorContract:
             error = await failure_of(engine.wait_applied(Revision(10**9), deadline_s=0.0))
             assert isinstance(error, errors.DeadlineExceeded)
             assert error.definite
-            assert error.revision == engine.state.revision
+            assert error.revision == engine.machine.revision
 
     async def test_a_cancelled_wait_for_a_revision_is_forgotten(self, engines: Engines) -> None:
         waiting = asyncio.gather(engines.any.wait_applied(Revision(10**9), deadline_s=soon_s()))
@@ -201,7 +201,7 @@ class ReplicatorContract:
         for engine in engines.all:
             await engine.propose(Barrier(IDS.command_id()), deadline_s=soon_s())
             status = engine.status()
-            assert status.revision == engine.state.revision
+            assert status.revision == engine.machine.revision
             assert status.applied_index <= status.commit_index
             assert (status.halted, status.read_only) == (None, None)
             assert status.leader is not None
@@ -244,7 +244,7 @@ class ReplicatorContract:
         status = engines.any.status
         await until(lambda: status().halted is not None or status().leader is None, "the end")
         assert status().halted == "unknown command v9" or not led
-        assert list(engines.any.state.state.requests) == ["before"]
+        assert list(engines.any.machine.state.requests) == ["before"]
         for call in (
             engines.any.propose(request("later"), deadline_s=briefly_s()),
             engines.any.read_barrier(deadline_s=briefly_s()),
@@ -262,4 +262,4 @@ class ReplicatorContract:
             await asyncio.sleep(0)
         gone.cancel()
         await stays
-        assert "stays" in engines.any.state.state.requests
+        assert "stays" in engines.any.machine.state.requests

@@ -94,7 +94,7 @@ async def watching(cluster: RaftCluster, *nodes: Node) -> list[Watcher]:
     """A member on each node, of which every replica knows."""
     watchers = [Watcher(node) for node in nodes]
     for engine in cluster.engines.values():
-        members = engine.state.state.group_members
+        members = engine.machine.state.group_members
         await until(lambda members=members: len(members) == len(nodes), "all are members")
     await until(lambda: all(watcher.synced for watcher in watchers), "all have their list")
     return watchers
@@ -104,11 +104,12 @@ async def test_the_leader_activates_what_every_member_says_it_knows(cluster: Raf
     # semantics: U5
     leader = await cluster.leader()
     assert leader.status().command_version == COMMAND_VERSION
-    assert leader.state.state.version == 1
+    assert leader.machine.state.version == 1
     async with pulsing_nodes(cluster):
         for engine in cluster.engines.values():
             await until(
-                lambda engine=engine: engine.state.state.version == COMMAND_VERSION, "it is active"
+                lambda engine=engine: engine.machine.state.version == COMMAND_VERSION,
+                "it is active",
             )
 
 
@@ -138,8 +139,8 @@ async def test_a_member_that_has_not_said_so_keeps_the_cluster_at_its_version(
         await until(lambda: all(watcher.synced for watcher in pair), "both have their list")
         await open_all(leader, names("b"))
         await until(lambda: all(len(w.told) == 60 for w in pair), "both have all of it")
-        assert leader.state.state.version == 1
-        assert not leader.state.state.group_members
+        assert leader.machine.state.version == 1
+        assert not leader.machine.state.group_members
         for watcher in pair:
             await watcher.stop()
 
@@ -161,9 +162,9 @@ async def test_two_members_divide_until_one_leaves(cluster: RaftCluster) -> None
         await other.stop()
         await until(lambda: len(one.told) == 60, "the heir has all")
         assert sorted(one.told) == sorted(names("b"))
-        await until(lambda: len(leader.state.state.group_members) == 1, "one has left")
+        await until(lambda: len(leader.machine.state.group_members) == 1, "one has left")
         await one.stop()
-        await until(lambda: not leader.state.state.group_members, "all have left")
+        await until(lambda: not leader.machine.state.group_members, "all have left")
 
 
 @pytest.mark.parametrize("whose", ["leader", "follower"])

@@ -156,9 +156,9 @@ async def test_what_does_cost_the_leader_something_is_counted(cluster: RaftClust
     proposals = follower.sent["forward"]
     scope = Scope(services=(Service("post"),), zone=Zone("z"), waiter_service=Service("reader"))
     mutual = asyncio.create_task(
-        follower.wait(Freshness(Consistency.SESSION, engine.state.revision), scope)
+        follower.wait(Freshness(Consistency.SESSION, engine.machine.revision), scope)
     )
-    await until(lambda: bool(engine.state.state.leases), "the lease")
+    await until(lambda: bool(engine.machine.state.leases), "the lease")
     assert follower.sent["forward"] > proposals
 
     # Which requests are waited for is told once a second for all of them, not for each wait.
@@ -166,7 +166,7 @@ async def test_what_does_cost_the_leader_something_is_counted(cluster: RaftClust
     assert (follower.counted()["parked"], follower.sent["parked"]) == (1, 1)
     mutual.cancel()
     await asyncio.gather(mutual, return_exceptions=True)
-    await until(lambda: not engine.state.state.leases, "no lease is left")
+    await until(lambda: not engine.machine.state.leases, "no lease is left")
 
 
 async def test_a_leader_sends_itself_nothing(cluster: RaftCluster) -> None:

@@ -112,15 +112,15 @@ async def test_nodes_know_of_each_others_mutual_waits(cluster: RaftCluster) -> N
     waits[1].cancel()
     await asyncio.gather(waits[1], return_exceptions=True)
     for engine in cluster.engines.values():
-        await until(lambda engine=engine: not engine.state.state.leases, "no lease is left")
+        await until(lambda engine=engine: not engine.machine.state.leases, "no lease is left")
     # Nobody waits in zone b any more, so its branch blocks.
     again = wait(lesser, "a")
     await until(lambda: lesser.statistics().waits_in_progress == 1, "it is parked")
-    await until(lambda: bool(first.state.state.leases), "it is told to all")
+    await until(lambda: bool(first.machine.state.leases), "it is told to all")
     assert not again.done()
     again.cancel()
     await asyncio.gather(again, return_exceptions=True)
-    await until(lambda: not first.state.state.leases, "no lease is left")
+    await until(lambda: not first.machine.state.leases, "no lease is left")
 
 
 async def test_a_hurry_reaches_every_member(cluster: RaftCluster) -> None:

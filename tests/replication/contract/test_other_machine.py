@@ -81,10 +81,10 @@ WORDS = WordsKind()
 
 class Speller(ClusterMember):
     def problems(self):
-        return {"spelling": "a typo" if "xyzzy" in self.replicator.state.words else None}
+        return {"spelling": "a typo" if "xyzzy" in self.replicator.machine.words else None}
 
     def details(self):
-        return {"words": self.replicator.state.words}
+        return {"words": self.replicator.machine.words}
 
 
 @pytest.fixture
@@ -153,9 +153,9 @@ async def test_a_member_that_was_away_gets_a_snapshot(start):
         await server.node.take_snapshot()
     await say(servers[1], "three")
     back = (await start(2, 3)).node.replicator
-    await until(lambda: "three" in back.state.words)
-    assert back.state == servers[1].node.replicator.state
-    assert back.state.words == ["one", "two", "three"]
+    await until(lambda: "three" in back.machine.words)
+    assert back.machine == servers[1].node.replicator.machine
+    assert back.machine.words == ["one", "two", "three"]
 
 
 @pytest.mark.slow
@@ -190,7 +190,7 @@ async def test_the_offline_tools_recover_the_directory(start, tmp_path):
     assert [one.fields for one in entries[-1].commands] == [{"command": "'one'"}]
     saved = read_directory(directory, owner, WORDS)
     begin_cluster(directory, owner, saved, saved.membership.members)
-    assert (await start(0, 1)).node.replicator.state == Words(["one"])
+    assert (await start(0, 1)).node.replicator.machine == Words(["one"])
 
 
 @pytest.mark.slow

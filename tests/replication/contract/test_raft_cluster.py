@@ -72,7 +72,7 @@ async def test_a_follower_forwards(cluster: RaftCluster) -> None:
         await fill(engine, 20, engine.status().name)
     assert leader.status().commit_index > before
     await cluster.converged()
-    assert len(leader.state.state.branches) == 40
+    assert len(leader.machine.state.branches) == 40
 
 
 @over_both
@@ -95,7 +95,7 @@ async def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_go(
     leader = await cluster.leader()
     await leader.propose(Barrier(IDS.command_id()), deadline_s=soon_s())
     await cluster.converged()
-    registered = list(leader.state.state.branches)
+    registered = list(leader.machine.state.branches)
     assert len(writers.acknowledged) == len(set(writers.acknowledged)) > 300
     assert set(writers.acknowledged) <= set(registered)
     # Of what was not acknowledged, each writer may have one more on its way.
@@ -109,9 +109,9 @@ async def test_a_restarted_node_catches_up(cluster: RaftCluster) -> None:
     await cluster.stop(name)
     await fill(await cluster.leader(), 300, "c")
     again = await cluster.start(name)
-    assert again.state.revision <= 50  # only what it knew to be committed before its stop
+    assert again.machine.revision <= 50  # only what it knew to be committed before its stop
     await cluster.converged()
-    assert len(again.state.state.branches) == 350
+    assert len(again.machine.state.branches) == 350
 
 
 async def test_all_nodes_may_stop_at_once(cluster: RaftCluster) -> None:
@@ -169,10 +169,10 @@ async def test_an_isolated_leader_neither_acknowledges_nor_confirms(cluster: Raf
     assert isinstance(error, errors.OutcomeUnknown)
     assert isinstance(await failure_of(reading), errors.NoLeader)
     assert old.status().role is not Role.LEADER
-    assert list(old.state.state.requests) == []
+    assert list(old.machine.state.requests) == []
     for engine in others:
         await engine.read_barrier(deadline_s=soon_s())
-        assert list(engine.state.state.requests) == ["kept"]
+        assert list(engine.machine.state.requests) == ["kept"]
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
@@ -194,14 +194,14 @@ async def _install_far_behind(cluster: RaftCluster) -> None:
     # Both: on a busy machine the other one may lead by the time that the follower is back.
     taken, same = [await engine.take_snapshot() for engine in cluster.engines.values()]
     assert taken.size_bytes > 3 * 4_096
-    assert taken.revision == same.revision == leader.state.revision
+    assert taken.revision == same.revision == leader.machine.revision
     await fill(leader, 10, "after")
     again = cluster.make(name)
     replaced: list[int] = []
     told: list[int] = []
     again.set_listener(
         lambda batch: told.extend(applied.revision for applied in batch),
-        lambda: replaced.append(again.state.revision),
+        lambda: replaced.append(again.machine.revision),
     )
     waiting = asyncio.ensure_future(again.wait_applied(taken.revision, deadline_s=soon_s()))
     await again.open()
@@ -210,11 +210,11 @@ async def _install_far_behind(cluster: RaftCluster) -> None:
     assert replaced == [0, taken.revision]  # first the empty state of the founding
     # It first applies what its own log has, which is at most the ten commands from before.
     assert next(revision for revision in told if revision > 10) == taken.revision + 1
-    assert len(again.state.state.branches) == 920
+    assert len(again.machine.state.branches) == 920
     # It has the snapshot on its own disk now.
     await cluster.stop(name)
     once_more = await cluster.start(name)
-    assert once_more.state.revision >= taken.revision
+    assert once_more.machine.revision >= taken.revision
     await cluster.converged()
 
 
@@ -248,7 +248,7 @@ async def test_leadership_is_handed_over(cluster: RaftCluster, *, named: bool) -
     assert new_leader.status().name == successor
     await writers.stop()
     await cluster.converged()
-    assert set(writers.acknowledged) <= set(new_leader.state.state.branches)
+    assert set(writers.acknowledged) <= set(new_leader.machine.state.branches)
 
 
 async def test_leadership_is_not_handed_to_nobody(cluster: RaftCluster) -> None:
@@ -292,7 +292,7 @@ async def test_a_node_that_has_halted_leads_nobody(cluster: RaftCluster) -> None
     await until(lambda: any(e.status().role is Role.LEADER for e in others), "a successor")
     await others[0].propose(request(), deadline_s=soon_s())
     assert leader.status().halted == "for a test"
-    assert list(leader.state.state.requests) == []
+    assert list(leader.machine.state.requests) == []
 
 
 async def test_an_entry_that_nobody_understands_halts_all_of_them(cluster: RaftCluster) -> None:
@@ -305,7 +305,7 @@ async def test_an_entry_that_nobody_understands_halts_all_of_them(cluster: RaftC
     await until(lambda: leader.status().halted is not None, "the leader has halted")
     assert all(
         engine.status().halted in (None, "unknown command v9")
-        and engine.state.revision == leader.state.revision
+        and engine.machine.revision == leader.machine.revision
         for engine in engines
     )
 

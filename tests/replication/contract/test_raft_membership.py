@@ -59,7 +59,7 @@ async def test_a_member_is_added_catches_up_and_votes(cluster: RaftCluster) -> N
     joined = await cluster.start_newcomer(change.member)
     await until(lambda: standing(joined, "n4") is Standing.VOTER, "the vote of n4")
     await cluster.converged()
-    assert len(joined.state.state.branches) == 50
+    assert len(joined.machine.state.branches) == 50
     await fill(joined, 50, 5)
     await cluster.converged()
 
@@ -121,7 +121,7 @@ async def _join_by_snapshot(cluster: RaftCluster) -> None:
     change = AddMember(newcomer(cluster, Standing.NON_VOTER))
     await leader.change_membership(change, deadline_s=soon_s())
     joined = await cluster.start_newcomer(change.member)
-    await until(lambda: len(joined.state.state.branches) == 50, "the state")
+    await until(lambda: len(joined.machine.state.branches) == 50, "the state")
     await until(lambda: standing(joined, "n4") is Standing.NON_VOTER, "the membership")
     assert joined.status().not_member is False
 
@@ -265,7 +265,7 @@ async def test_a_node_that_lost_its_files_comes_back_by_itself(
     assert back.status().waiting is not None
     await until(lambda: back.status().waiting is None and back._raft.is_voter, "its vote")
     await cluster.converged()
-    assert len(back.state.state.branches) == 50
+    assert len(back.machine.state.branches) == 50
     assert back.identity == leader.identity
 
 
@@ -310,7 +310,7 @@ async def test_an_old_copy_of_a_directory_gives_up_its_vote_and_comes_back(
     await until(lambda: back._store.metadata.birth.incarnation != number, "another number")
     await until(lambda: back.status().waiting is None and back._raft.is_voter, "its vote")
     await cluster.converged()
-    assert len(back.state.state.branches) == 50
+    assert len(back.machine.state.branches) == 50
     assert not shortages
 
 
@@ -339,7 +339,7 @@ async def test_a_directory_of_an_older_version_gets_an_identity(tmp_path: Path) 
         assert node.status().waiting is None
         await until(lambda node=node: node.identity, "an identity")
         await node.read_barrier(deadline_s=soon_s())
-        assert node.state.state.branches
+        assert node.machine.state.branches
         identities.append(node.identity)
         await node.close()
     assert identities[0] == identities[1]

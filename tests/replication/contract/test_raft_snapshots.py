@@ -38,7 +38,7 @@ async def test_a_log_that_has_grown_long_is_cut(tmp_path: Path) -> None:
         assert engine.status().commit_index > 60
         await cluster.stop("n1")
         again = await cluster.start("n1")
-        await until(lambda: len(again.state.state.branches) == 60, "the state")
+        await until(lambda: len(again.machine.state.branches) == 60, "the state")
 
 
 @pytest.mark.slow
@@ -51,7 +51,7 @@ async def test_a_log_of_many_bytes_is_cut_however_few_its_entries_are(tmp_path: 
         await until(lambda: engine.status().log_entries < 40, "a shorter log")
         await cluster.stop("n1")
         again = await cluster.start("n1")
-        await until(lambda: len(again.state.state.branches) == 60, "the state")
+        await until(lambda: len(again.machine.state.branches) == 60, "the state")
 
 
 @pytest.mark.slow
@@ -147,7 +147,7 @@ async def test_a_node_of_an_older_version_does_not_start(tmp_path: Path) -> None
     async with raft_cluster(tmp_path, size=1) as cluster:
         engine = await cluster.leader()
         await engine.propose(branch("b"), deadline_s=soon_s())
-        engine.state.state.version = COMMAND_VERSION + 1
+        engine.machine.state.version = COMMAND_VERSION + 1
         await engine.take_snapshot()
         await cluster.stop("n1")
         problem = f"the cluster uses commands of version {COMMAND_VERSION + 1}, but this software"
@@ -167,7 +167,7 @@ async def test_a_snapshot_is_made_with_rests_while_commands_are_applied(
         engine = await cluster.leader()
         for number in range(40):
             await engine.propose(branch(f"b{number}"), deadline_s=soon_s())
-        before = engine.state.revision, snapshot.digest(engine.state.state)
+        before = engine.machine.revision, snapshot.digest(engine.machine.state)
 
         async def rest(_pacer: Pacer) -> None:
             nonlocal rests
@@ -182,7 +182,7 @@ async def test_a_snapshot_is_made_with_rests_while_commands_are_applied(
         _, *rows = engine._store.load_snapshot(file)
         made = snapshot.load(rows)
         assert (made.revision, snapshot.digest(made.state)) == before
-        assert engine.state.revision == before[0] + rests
+        assert engine.machine.revision == before[0] + rests
         assert rests >= len(rows) > 40
 
 

@@ -72,7 +72,7 @@ class Secured:
 
     @property
     def state(self):
-        return self.node.replicator.state.state
+        return self.node.replicator.machine.state
 
     def issue(self, name, *, authority=None, valid_for=DAY):
         """Adds an operator."""

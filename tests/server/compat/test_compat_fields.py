@@ -53,11 +53,11 @@ async def test_main_refuses_bids_that_are_none_before_it_proposes(
 ) -> None:
     # semantics: G1, G1.1, G1.2
     await main.call("RegisterBranch", bid="b", **BRANCH)
-    before = server.node.replicator.state.state.revision
+    before = server.node.replicator.machine.state.revision
     status, message = await main.refused(method, **fields)
     assert status == INVALID
     assert message.startswith(f"{field}: ")
-    assert server.node.replicator.state.state.revision == before
+    assert server.node.replicator.machine.state.revision == before
 
 
 @pytest.mark.parametrize("bid", [LONG, "with space:r", ":" * 300_000])
@@ -66,11 +66,11 @@ async def test_words23_refuses_bids_that_are_none_before_it_proposes(
 ) -> None:
     # semantics: G1, G1.1, G1.2
     await words23.call("RegisterBranch", rid="r", service="post", region="eu")
-    before = server.node.replicator.state.state.revision
+    before = server.node.replicator.machine.state.revision
     status, message = await words23.refused("CloseBranch", bid=bid, region="eu")
     assert status == INVALID
     assert message.startswith("bid: ")
-    assert server.node.replicator.state.state.revision == before
+    assert server.node.replicator.machine.state.revision == before
 
 
 async def test_the_limit_of_a_bid_is_told(main: OriginalClient) -> None:
@@ -86,7 +86,7 @@ async def test_the_longest_bid_of_a_native_branch_closes_it(
     branch_id, rid = ":" * 128, ":" * 128
     await a_native_branch(native, branch_id, rid)
     await main.call("CloseBranch", bid=f"{branch_id}:{rid}", region="eu")
-    assert not server.node.replicator.state.state.branches[BranchId(branch_id)].open_mask
+    assert not server.node.replicator.machine.state.branches[BranchId(branch_id)].open_mask
 
 
 async def test_a_bid_leaves_room_for_the_request_that_the_state_numbers(
@@ -147,7 +147,7 @@ async def test_native_branches_are_visible_bids(
     await a_native_branch(native, "a:b", "r")
     await main.call("RegisterBranch", bid="mine", **BRANCH)
     await main.call("CloseBranch", bid="mine:r", region="eu", visible_bids=[named])
-    assert not server.node.replicator.state.state.branches[BranchId("mine:r")].open_mask
+    assert not server.node.replicator.machine.state.branches[BranchId("mine:r")].open_mask
 
 
 @in_virtual_time

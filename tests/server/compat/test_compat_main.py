@@ -342,7 +342,7 @@ async def test_a_wait_that_gives_way_has_prevented_something_only_if_it_came_fir
     calls = {}
     for name in (first, "b" if first == "a" else "a"):
         calls[name] = asyncio.create_task(main.call("Wait", rid="r", **waits[name]))
-        await until(lambda: server.node.replicator.state.state.leases)
+        await until(lambda: server.node.replicator.machine.state.leases)
     answer = await calls["a"]
     await main.call("CloseBranch", bid=of_a.bid, region="eu")
     assert (await calls["b"]).prevented_inconsistency

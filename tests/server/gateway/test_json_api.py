@@ -147,7 +147,7 @@ async def test_calls_find_their_shard(world):
     for process in (home, await world.gateway(home)):
         request_id = id_in("s2")
         assert (await post(process, "RegisterRequest", {"requestId": request_id}))[0] == 200
-        assert request_id in other.node.replicator.state.state.requests
+        assert request_id in other.node.replicator.machine.state.requests
 
 
 async def test_web_pages_and_proxies_cannot_write(world, process):

@@ -186,7 +186,7 @@ async def test_a_close_without_a_request_never_closes_two_with_the_same_branch_i
 
 async def test_an_expired_twin_counts_after_the_last_shard_has_retired(world):
     home, s2 = await world.shards("s2")
-    client, state = world.sdk(home), s2.node.replicator.state.state
+    client, state = world.sdk(home), s2.node.replicator.machine.state
     context, _ = await post(client, "at-home", branch_id="b")
     state.expired_branches.add(["b"], state.time_ms)
     await world.admin.retire("s2")

@@ -47,7 +47,7 @@ async def monitor(world, node):
     task = asyncio.create_task(close_visible_branches(client, "posts", find))
     world.stack.push_async_callback(asyncio.wait, [task])
     world.stack.callback(task.cancel)
-    await until(lambda: node.node.replicator.state.state.announced)
+    await until(lambda: node.node.replicator.machine.state.announced)
     return replica
 
 
@@ -114,7 +114,7 @@ async def test_it_waits_for_the_earlier_requests_of_a_browser(world, node, is_re
 async def test_it_finds_the_shard_of_a_request(world):
     home, other = await world.shards("s2")
     home.replica = await monitor(world, home)
-    await until(lambda: other.node.replicator.state.state.announced)
+    await until(lambda: other.node.replicator.machine.state.announced)
     branch_id, context = await register(world, home, id_in("s2"))
     await assert_waits_for(home, context, branch_id, at=other)
 

@@ -110,7 +110,7 @@ class Judge:
         before = self._revisions.get(life, 0)
         check("the revision of a node only grows", before <= revision, life.name)
         self._revisions[life] = revision
-        state, digest = life.engine.state.state, chronicle.digests[revision]
+        state, digest = life.engine.machine.state, chronicle.digests[revision]
         check(
             "equal revision, equal digest",
             not digest or snapshot.digest(state) == digest,

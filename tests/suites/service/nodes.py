@@ -204,7 +204,7 @@ class Life:
 
     @property
     def revision(self) -> int:
-        return self.engine.state.revision
+        return self.engine.machine.revision
 
 
 def start_node(

@@ -40,7 +40,7 @@ def close_is_acknowledged_and_not_proposed(patch: pytest.MonkeyPatch) -> None:
     """Acknowledges closes without proposing them (W4)."""
 
     async def propose(self: Any, _closing: Any, closes: Any, _deadline_s: float) -> Any:
-        return [CloseOutcome.CLOSED for _ in closes], self._replicator.state.revision
+        return [CloseOutcome.CLOSED for _ in closes], self._replicator.machine.revision
 
     patch.setattr(Closes, "_propose_closes", propose)
 
@@ -180,7 +180,7 @@ def leaver_of_a_group_has_no_heir(patch: pytest.MonkeyPatch) -> None:
     group_changed = Subscriptions.group_changed
 
     def only_joins(self: Any, group: Any) -> None:
-        members = len(self._replicator.state.state.groups.get(group, ()))
+        members = len(self._replicator.machine.state.groups.get(group, ()))
         before, self.sizes = getattr(self, "sizes", {}), {}
         self.sizes = {**before, group: members}
         if members > before.get(group, 0):

@@ -127,7 +127,7 @@ async def test_the_seal_ends_waits_and_streams_and_refuses_everything(world):
             await call
     # Commands that were on their way when the node applied the seal.
     for command in (RegisterRequest(b"1", request_id, 0), CloseBranches(b"2", (), 0)):
-        assert shard.engine.state.apply(command).result.reason is Reason.WRONG_SHARD
+        assert shard.engine.machine.apply(command).result.reason is Reason.WRONG_SHARD
     parts = list(hand_over.parts(shard.state))
     await world.jump(20 * DAY)
     assert list(hand_over.parts(shard.state)) == parts

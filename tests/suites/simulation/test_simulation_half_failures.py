@@ -46,7 +46,7 @@ def diverged(world: World) -> list[Host]:
 def corrupt(world: World, host: Host) -> None:
     """Changes one field of the last open request. The judge would notice before the members."""
     world.judge.only = ("every exception is caught",)
-    [*host.running.engine.state.state.open_order.values()][-1].at_ms += 1
+    [*host.running.engine.machine.state.open_order.values()][-1].at_ms += 1
 
 
 @pytest.mark.parametrize(("nodes", "sync_s"), [(3, 0.2), (3, 0.8), (5, 0.8)])
@@ -196,7 +196,7 @@ def test_a_member_with_another_state_stops_until_it_rejoins(
     with cluster(nodes=nodes, snapshots=OFTEN, ends_well=False) as world:
         odd, other = world.leader() if is_leader else followers(world)[0], followers(world)[1]
         keep_writing(world, other, 4)
-        assert store.STORE.count_parts(odd.running.engine.state) > 1
+        assert store.STORE.count_parts(odd.running.engine.machine) > 1
         assert status(world.leader()).state_checks
         halts: list[str] = []
         odd.running.engine.set_halt_listener(halts.append)

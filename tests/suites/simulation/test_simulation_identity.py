@@ -125,7 +125,7 @@ def test_a_cluster_that_lost_everything_begins_anew() -> None:
         assert all(one.acknowledged for one in tried)
         world.faults.operator.empty_directories(world.hosts)
         world.advance(5.0)
-        assert world.leader().running.engine.state.revision == 0
+        assert world.leader().running.engine.machine.revision == 0
 
 
 def test_a_recovered_member_continues_with_all_of_its_log() -> None:
@@ -134,7 +134,7 @@ def test_a_recovered_member_continues_with_all_of_its_log() -> None:
         survivor, *lost = followers(world)
         tried = write(world, world.leader(), 20)
         world.advance(1.0)
-        operator, revision = world.faults.operator, survivor.running.engine.state.revision
+        operator, revision = world.faults.operator, survivor.running.engine.machine.revision
         identity = survivor.running.engine.identity
         operator.empty_directories([world.leader(), *lost])
         world.advance(5.0)
@@ -143,7 +143,7 @@ def test_a_recovered_member_continues_with_all_of_its_log() -> None:
         assert all(one.acknowledged for one in tried)
         assert world.judge.electorate.is_settled()
         assert {host.running.engine.identity for host in world.hosts} != {identity}
-        assert min(host.running.engine.state.revision for host in world.hosts) >= revision
+        assert min(host.running.engine.machine.revision for host in world.hosts) >= revision
 
 
 def test_an_operator_founds_a_cluster_without_a_founder_that_does_not_start() -> None:

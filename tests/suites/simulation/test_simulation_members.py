@@ -135,7 +135,7 @@ def test_all_members_may_lose_their_files_one_after_the_other() -> None:
         for host in world.hosts:
             host.start()
         world.advance(3.0)
-        assert world.leader().running.engine.state.revision >= 20
+        assert world.leader().running.engine.machine.revision >= 20
 
 
 def test_members_are_replaced_one_by_one() -> None:

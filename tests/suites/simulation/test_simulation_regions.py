@@ -99,11 +99,11 @@ def test_a_read_at_the_leader_waits_for_what_a_follower_has_acknowledged():
         (tried,) = write(world, ahead, 1)
         world.advance(1.1 * RTT_S)
         assert tried.acknowledged
-        assert leader.running.engine.state.revision < ahead.running.engine.state.revision
+        assert leader.running.engine.machine.revision < ahead.running.engine.machine.revision
 
         async def read(engine, deadline_s):
             await a_read(engine, deadline_s)
-            assert engine.state.revision == ahead.running.engine.state.revision
+            assert engine.machine.revision == ahead.running.engine.machine.revision
 
         assert round_trips(world, leader, read) == 1
 
@@ -183,4 +183,4 @@ def test_a_write_that_leaves_just_as_its_member_wins_enters_the_log_once():
         engine.leader_changed = lambda: (commits.wake(), leader_changed())
         write(world, host, 1)
         world.advance(2.0)
-        assert engine.state.revision == 1
+        assert engine.machine.revision == 1

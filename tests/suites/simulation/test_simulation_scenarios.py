@@ -322,8 +322,8 @@ def test_f10_a_leader_alone_answers_no_linearizable_read(alone_s: float) -> None
         world.advance(1.0)
         assert elsewhere.over
         assert elsewhere.result is None
-        assert other.running.engine.state.revision >= 3
-        assert old.running.engine.state.revision == 0
+        assert other.running.engine.machine.revision >= 3
+        assert old.running.engine.machine.revision == 0
 
 
 @pytest.mark.parametrize("fault", ["kill", "power", "isolate", "break", "disk"])

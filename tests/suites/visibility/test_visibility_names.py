@@ -36,9 +36,9 @@ async def test_an_observer_announces_nothing(world):
 
 
 async def test_the_names_are_bounded_and_all_of_them_are_listed(world):
-    most = world.engine.state.limits.announced_max
+    most = world.engine.machine.limits.announced_max
     names = tuple((f"s{number // 7}", f"r{number % 7}") for number in range(most + 5))
-    world.engine.state.apply(AnnounceNames(b"many", names))
+    world.engine.machine.apply(AnnounceNames(b"many", names))
     assert sum(map(len, (await world.us.list_services()).values())) == most
 
 

@@ -210,10 +210,10 @@ async def test_a_prompt_registration_causes_no_look_up(world):
 
 
 async def test_look_ups_are_bounded_in_number_and_time(world):
-    most = world.engine.state.limits.look_ups_max
+    most = world.engine.machine.limits.look_ups_max
     wanted = tuple(WantedBranch(f"b{number}", "r", "shop") for number in range(most + 5))
     await world.stop_monitors()
-    world.engine.state.apply(LookUpBranches(b"many", wanted, 0))
+    world.engine.machine.apply(LookUpBranches(b"many", wanted, 0))
     assert len(world.state.look_ups) == most
     await world.jump(3 * MINUTE)
     assert not world.state.look_ups
