@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Protocol
 
@@ -29,8 +30,9 @@ GAP_MAX_S = 0.002
 a full batch. More branches become due in the meantime, so a monitor with many branches makes fewer
 probes, and larger ones."""
 OUTAGE_PAUSE_FIRST_S = 0.100
-OUTAGE_PAUSE_MAX_S = 10.0
-"""First and longest pause after an endpoint of the datastore failed (V15)."""
+OUTAGE_PAUSE_MAX_S = 2.0
+"""First and longest pause after an endpoint of the datastore failed (V15). The drivers time out
+after 2 s, so a monitor notices the end of an outage within 5 s."""
 MISCONFIGURED_PAUSE_FIRST_S = 1.0
 MISCONFIGURED_PAUSE_MAX_S = 60.0
 """First and longest pause after the datastore turned out to be misconfigured. An operator has to
@@ -80,6 +82,8 @@ class Prober:
         self._paused_until = 0.0
         self._gap_until = 0.0
         self._quiet_until = 0.0
+        self._unanswered: dict[str, Sequence[PendingBranch]] = {}
+        """For each endpoint that is down, the batch that it last failed to answer."""
         self._wakeup = Wakeup()
         self.checked = asyncio.Event()
         """Whether the datastore's settings have been checked and are fine."""
@@ -111,10 +115,17 @@ class Prober:
                 if len(branch_ids) < self._probe.batch_max:
                     ended_at = self._now()
                     self._gap_until = ended_at + min(ended_at - now, GAP_MAX_S)
+            elif may_probe and self._unanswered:
+                # A feed or another monitor may have closed the branches. Only an answer ends the
+                # outage, so repeat the question.
+                pending = next(iter(self._unanswered.values()))
+                self._record_health(pending, await self._find(pending))
             else:
                 await self._wakeup.wait_until(self._next_probe_at(now))
 
     def _next_probe_at(self, now: float) -> float | None:
+        if self._unanswered:
+            return max(self._paused_until, self._gap_until)
         due_at = self._schedule.next_wakeup()
         if due_at is None:
             return None
@@ -130,14 +141,14 @@ class Prober:
             except ProbeMisconfigured as error:
                 _log.error("datastore_misconfigured", error=str(error), **self._names())
                 self.last_error = str(error)
-                self._probe_failed((), error, seconds=self._now() - started_at)
+                await self._check_failed(error, seconds=self._now() - started_at)
                 self._paused_until = self._now() + self._slow_backoff.next_pause_s()
                 self.misconfiguration = error
                 self.judged.set()
             except Exception as error:  # noqa: BLE001 - treat a bug in a driver as an outage (V15)
                 if not isinstance(error, ProbeError | TimeoutError):
                     _log.exception("check_failed", **self._names())
-                self._probe_failed((), error, seconds=self._now() - started_at)
+                await self._check_failed(error, seconds=self._now() - started_at)
             else:
                 self._check_succeeded(warnings, seconds=self._now() - started_at)
                 return
@@ -153,41 +164,64 @@ class Prober:
         for warning in warnings:
             _log.warning("datastore_warning", warning=warning, **self._names())
 
+    async def _check_failed(self, error: Exception, *, seconds: float) -> None:
+        """Reports which endpoints are at fault.
+
+        A check raises only its first error, which begins with the endpoint's name. A probe for a
+        branch that does not exist shows whether the other endpoints answer.
+        """
+        self._failed(error)
+        reports = self._outage((), error, seconds=seconds).reports
+        down = {
+            one for one in self._probe.endpoints if str(error).startswith((f"{one}:", f"{one} "))
+        }
+        if len(reports) > 1:
+            result = await self._find([PendingBranch(BranchId("-"))])
+            down.update(report.endpoint for report in result.reports if report.error)
+        for report in reports:
+            is_up = down and report.endpoint not in down
+            self._observer.endpoint_probed(replace(report, error=None) if is_up else report)
+
     async def _probe_for(self, branch_ids: list[BranchId]) -> None:
         pending = self._target.branches(branch_ids)
+        try:
+            result = await self._find(pending)
+        except asyncio.CancelledError:
+            self._schedule.put_back(branch_ids)
+            raise
+        self._take_result(pending, result)
+        self._record_health(pending, result)
+
+    async def _find(self, pending: Sequence[PendingBranch]) -> ProbeResult:
+        """Probes once. The result always has reports, and an error becomes part of them."""
         started_at = self._now()
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 result = await self._probe.find_many(pending)
-        except (ProbeError, TimeoutError) as error:
-            self._probe_failed(pending, error, seconds=self._now() - started_at)
-        except asyncio.CancelledError:
-            self._schedule.put_back(branch_ids)
-            raise
         except Exception as error:  # noqa: BLE001 - a bug in a driver must not drop a branch (V15)
-            _log.exception("probe_failed", **self._names())
-            self._probe_failed(pending, error, seconds=self._now() - started_at)
-        else:
-            self._take_result(pending, result, seconds=self._now() - started_at)
+            if not isinstance(error, ProbeError | TimeoutError):
+                _log.exception("probe_failed", **self._names())
+            return self._outage(pending, error, seconds=self._now() - started_at)
+        if result.reports:
+            return result
+        seconds = self._now() - started_at
+        return replace(result, reports=self._default_reports(result, seconds=seconds))
 
-    def _probe_failed(
+    def _outage(
         self, pending: Sequence[PendingBranch], error: Exception, *, seconds: float
-    ) -> None:
-        self._schedule.put_back([branch.branch_id for branch in pending])
-        fault = error if isinstance(error, ProbeError) else ProbeError(repr(error))
-        for endpoint in self._probe.endpoints:
-            report = EndpointReport(endpoint, seconds, 0, 0, len(pending), fault)
-            self._observer.endpoint_probed(report)
-        self._failed(error)
+    ) -> ProbeResult:
+        fault = error if isinstance(error, ProbeError) else ProbeError(str(error) or repr(error))
+        reports = tuple(
+            EndpointReport(endpoint, seconds, 0, 0, len(pending), fault)
+            for endpoint in self._probe.endpoints
+        )
+        return ProbeResult(frozenset(), frozenset(), reports=reports)
 
-    def _take_result(
-        self, pending: Sequence[PendingBranch], result: ProbeResult, *, seconds: float
-    ) -> None:
+    def _take_result(self, pending: Sequence[PendingBranch], result: ProbeResult) -> None:
         now = self._now()
         probed = {branch.branch_id for branch in pending}
         visible = result.visible - result.absent - result.failed.keys()
-        reports = result.reports or self._default_reports(result, seconds=seconds)
-        outages = [report.error for report in reports if report.error is not None]
+        is_outage = any(report.error for report in result.reports)
         superseded = self._target.branches(sorted(visible - probed))
         if superseded:
             self._observer.superseded(len(superseded))
@@ -199,17 +233,27 @@ class Prober:
                 found.append(branch_id)
             elif branch_id in result.absent:
                 self._schedule.result(branch_id, ProbeOutcome.ABSENT, now)
-            elif outages:
+            elif is_outage:
                 self._schedule.put_back([branch_id])
             else:
                 self._schedule.result(branch_id, ProbeOutcome.FAILED, now)
         self._target.found_visible(found)
-        for report in reports:
+
+    def _record_health(self, pending: Sequence[PendingBranch], result: ProbeResult) -> None:
+        """Records which endpoints have answered, and begins or ends the pause of an outage."""
+        now = self._now()
+        # A timeout blames all tables of a service, also those that its batch does not need.
+        unasked = {endpoint for endpoint, batch in self._unanswered.items() if batch is pending}
+        unasked -= {report.endpoint for report in result.reports}
+        for report in (*result.reports, *(EndpointReport(one, 0.0, 0, 0, 0) for one in unasked)):
             self._observer.endpoint_probed(report)
+            self._unanswered.pop(report.endpoint, None)
+        outages = {report.endpoint: report.error for report in result.reports if report.error}
+        self._unanswered.update(dict.fromkeys(outages, pending))
         # Without one of the endpoints, no branch can be found visible (V2). So the pause applies to
         # the whole probe, not just to that endpoint.
         if outages:
-            self._failed(outages[0])
+            self._failed(next(iter(outages.values())))
         else:
             self._succeeded()
             if result.failed and now >= self._quiet_until:

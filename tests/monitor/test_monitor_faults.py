@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 import pytest
 from hypothesis import given, settings
@@ -11,7 +12,8 @@ from monitor_bench import Bench, scenario
 
 from chaos.benches.virtual_time import advance, run_virtual
 from rendezvous_raft import errors
-from rendezvous_raft.monitor.ports import ProbeError, ProbeMisconfigured
+from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured, ProbeResult
+from rendezvous_raft.monitor.probes.intersection import EndpointAnswer, intersect
 from rendezvous_raft.types import BranchId
 
 
@@ -128,17 +130,65 @@ def test_a_datastore_that_is_away_for_long_is_asked_rarely_and_heals_soon() -> N
         bench.probe.faults = [ProbeError("away")] * 10_000
         await advance(600.0)
         asked = len(bench.probe.calls)
-        assert 60 <= asked <= 300, "a few times a minute"
+        assert 300 <= asked <= 700, "about once a second"
         statistics = bench.monitor.statistics()
         assert not statistics.datastore_ready
         assert not statistics.ready
         bench.probe.faults.clear()
         bench.probe.visible.update(known)
-        await advance(11.0)
+        await advance(3.0)
         assert bench.service.closed == set(known)
         assert bench.monitor.statistics().ready
 
     scenario(story)
+
+
+@pytest.mark.parametrize("outage_s", [7.0, 60.0, 600.0])
+def test_a_monitor_without_traffic_is_ready_soon_after_an_outage(outage_s: float) -> None:
+    async def story(bench: Bench) -> None:
+        bench.probe.endpoint_faults = 10_000
+        branch_id = bench.register("b1")
+        await advance(1.0)
+        bench.service.settle(branch_id)  # as another monitor does
+        await advance(outage_s)
+        assert not bench.monitor.statistics().ready
+        bench.probe.endpoint_faults = 0
+        await advance(3.0)
+        assert bench.monitor.statistics().ready
+        assert bench.observer.reports[-1].error is None
+        bench.probe.calls.clear()
+        await advance(60.0)
+        assert not bench.probe.calls
+
+    scenario(story)
+
+
+def test_a_starting_monitor_blames_only_the_replicas_that_are_down() -> None:
+    replicas = ("a:1", "a:10", "b:1")
+    down: dict[str, ProbeError] = {}
+
+    async def check() -> tuple[str, ...]:
+        for error in down.values():
+            raise error
+        return ()
+
+    async def find_many(pending: Sequence[PendingBranch]) -> ProbeResult:
+        return intersect(pending, [EndpointAnswer(one, 0, error=down.get(one)) for one in replicas])
+
+    async def run() -> None:
+        bench = Bench()
+        vars(bench.probe).update(endpoints=replicas, check=check, find_many=find_many)
+        task = asyncio.create_task(bench.monitor.run())
+        for names in ({"a:10"}, {"a:1", "b:1"}, {"b:1"}, set()):
+            down.clear()
+            down.update({name: ProbeError(f"{name}: refused") for name in names})
+            await advance(3.0)
+            errors = {report.endpoint: report.error for report in bench.observer.reports}
+            assert {name for name in replicas if errors[name]} == names
+        bench.monitor.stop()
+        await task
+
+    run_virtual(run())
 
 
 def test_an_endpoint_that_is_away_drops_no_branch_and_is_left_alone() -> None:
