@@ -7,7 +7,7 @@ a statement counts as relevant to every rule.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rendezvous_raft.errors import InvalidArgument
@@ -75,6 +75,11 @@ class Facts:
     """Those whose table has `HORIZON_COMMENT`."""
     is_subscriber: bool = False
     """Whether it is a logical replica."""
+    is_galera: bool = False
+    """Whether it is a Galera node. All nodes commit in one order, so any can take a checkpoint."""
+    is_unordered_group: bool = False
+    """Whether it is one of several primaries in Group Replication, and its reads do not wait for
+    the others. It can commit a checkpoint before it has applied their earlier writes."""
     is_ordered: bool = True
     """False: a marker proves earlier writes only under `Dialect.is_complete`."""
     may_mark: bool = True
@@ -82,6 +87,11 @@ class Facts:
     has_triggers: bool = True
     """Whether a table of markers runs more code for a new row than for one that it has."""
     clock: ServerClock = field(default_factory=ServerClock)
+
+    @property
+    def may_lag(self) -> bool:
+        """Whether it applies the writes of other servers, even if it also takes writes itself."""
+        return self.is_read_only or self.is_subscriber or self.is_galera or self.is_unordered_group
 
     def allows_horizon(self, schema: str) -> bool:
         """Returns whether writers may delete old markers. Empty: in any schema."""
@@ -150,6 +160,8 @@ class Catalog:
                     schemas=tuple(row[-1] for row in rows if row[-1]),
                     with_horizon=tuple(row[-1] for row in rows if row[-2] == "1"),
                     is_subscriber=is_subscriber == "1",
+                    is_galera=_is_galera(values),
+                    is_unordered_group=_is_unordered_group(values),
                     is_ordered=is_subscriber != "1" and COMMIT_ORDER not in values,
                     may_mark=any(row[-3] == "1" for row in rows),
                     has_triggers=any(row[-4] == "1" for row in rows),
@@ -239,6 +251,17 @@ def _is_pair(pair: object) -> bool:
     if not isinstance(pair, list | tuple) or len(pair) != 2:
         return False
     return all(type(one) is str and re.fullmatch(r"(?!.*://)[^@*\s]+:\d{1,5}", one) for one in pair)
+
+
+def _is_galera(variables: Mapping[str, str]) -> bool:
+    """Asks for the provider too, because a server need not list `wsrep_on` as a global variable."""
+    has_provider = variables.get("wsrep_provider", "").lower() not in {"", "none"}
+    return has_provider and variables.get("wsrep_on") != "OFF"
+
+
+def _is_unordered_group(variables: Mapping[str, str]) -> bool:
+    waits = variables.get("group_replication_consistency") in {"BEFORE", "BEFORE_AND_AFTER"}
+    return variables.get("group_replication_single_primary_mode") == "OFF" and not waits
 
 
 def _is_readable(facts: Rows) -> bool:

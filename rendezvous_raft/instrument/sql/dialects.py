@@ -204,6 +204,13 @@ ISOLATION = ("transaction_isolation", "tx_isolation")
 """MySQL has only the first name, and MariaDB before 11.1 only the second."""
 COMMIT_ORDER = "replica_preserve_commit_order"
 """A server with this variable can commit the transactions of its primary in another order."""
+_MULTI_PRIMARY = (
+    "wsrep_on",
+    "wsrep_provider",
+    "group_replication_single_primary_mode",
+    "group_replication_consistency",
+)
+"""The variables that show whether other servers take writes for the same data."""
 # Aurora's readers set only the second variable.
 _MYSQL_READ_ONLY = (
     "IF(CONCAT(@@global.read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only, '0', '1')"
@@ -227,7 +234,7 @@ FROM (SELECT 1) one LEFT JOIN (
 ) t ON TRUE""",
     ),
     variables="SHOW GLOBAL VARIABLES"
-    f" WHERE Variable_name IN ({literals([*ISOLATION, COMMIT_ORDER])})",
+    f" WHERE Variable_name IN ({literals([*ISOLATION, COMMIT_ORDER, *_MULTI_PRIMARY])})",
     isolation=f"SHOW SESSION VARIABLES WHERE Variable_name IN ({literals(ISOLATION)})",
     is_read_only="SELECT " + _MYSQL_READ_ONLY,
     backend="CONCAT(CONNECTION_ID())",

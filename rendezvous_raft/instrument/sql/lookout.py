@@ -142,7 +142,7 @@ class Lookout:
         facts = await self._aside.facts()
         if self._aside.catalog.known_facts is None:  # as in a pipeline, where nobody can ask
             return self._tracked.address.role.endswith(" on")  # `in_hot_standby`
-        return facts.is_read_only or facts.is_subscriber
+        return facts.may_lag
 
     async def identify(self) -> Witness:
         """Returns the witness of the connection, which knows its server if that is a primary."""

@@ -114,6 +114,10 @@ _OLD_LOGIN = (
     "Without Django or SQLAlchemy, Rendezvous repeats the application's last login to that server,"
     " whose token may have expired. Let the pool renew its connections sooner than tokens expire"
 )
+_SEVERAL_PRIMARIES = (
+    "Group Replication has several primaries, and a checkpoint on one does not cover the others."
+    " Set group_replication_consistency = BEFORE on all members"
+)
 _log = Logger(__name__)
 
 
@@ -183,10 +187,10 @@ class SqlUpstream:
 
     async def _follows_nobody(self, rule: Rule) -> bool:
         aside, witness, known = self._aside, self._tracked.peer.witness, self._known
-        if witness.is_primary:
-            return True
+        if witness.is_primary:  # A fallback can lead to one of several primaries.
+            return not (aside.dialect.is_mysql and (await aside.facts()).is_galera)
         facts = await aside.facts()
-        if facts.is_read_only or facts.is_subscriber or not facts.identity:
+        if facts.may_lag or not facts.identity:
             return False
         if aside.dialect.is_mysql:
             witness.identity = ""  # its connections outlast a switchover
@@ -207,6 +211,8 @@ class SqlUpstream:
 
     async def commit(self, rule: Rule, timeout_s: float) -> str:
         """See `Upstream.commit`."""
+        if (facts := self._aside.catalog.known_facts) and facts.is_unordered_group:
+            raise NoCheckpoint(_SEVERAL_PRIMARIES)
         self._timeout_s, key = timeout_s, (self.key, rule.service)
         failures: dict[Target, NoCheckpoint] = {}
         last, until_s = self._known.chosen.get(key, (None, 0.0))
