@@ -53,6 +53,7 @@ from rendezvous_raft.instrument.redis_connection import (
     follow,
 )
 from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
+from rendezvous_raft.instrument.redis_sentinel import SentinelCoverage
 from rendezvous_raft.instrument.redis_upstream import Primaries, RedisUpstream
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol import counters
@@ -166,6 +167,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         self._homes: set[tuple[str, str]] = set()
         """Each service, with the servers on which this process has used its keys."""
         self._primaries = Primaries()
+        self._sentinel = SentinelCoverage(self)
 
     def hooks(self) -> Iterable[tuple[type, str, Hook]]:
         """See `Instrumentor.hooks`. A SELECT matters also if it comes before the request."""
@@ -227,6 +229,7 @@ class RedisInstrumentor(OrderedInstrumentor):
     ) -> Any:
         effects = effects_of(call.commands) if call.checkpoint is None else _CHECKPOINTING
         read, written = self._rules_for(guest.server, call.commands, effects)
+        self._sentinel.check(call.store.connection_pool, guest)
         if self.reader.observes:
             keys = keys_of(call.commands, written=False)
             prefix, colon, _ = next(iter(keys), "").partition(":")
