@@ -9,6 +9,7 @@ only shard.
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -52,7 +53,7 @@ from rendezvous_raft.instrument.redis_connection import (
     Trailer,
     follow,
 )
-from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role
+from rendezvous_raft.instrument.redis_markers import Counter, History, Place, Role, RoleQuery
 from rendezvous_raft.instrument.redis_sentinel import SentinelCoverage
 from rendezvous_raft.instrument.redis_upstream import Primaries, RedisUpstream
 from rendezvous_raft.instrument.rule import Rule
@@ -163,7 +164,8 @@ class RedisInstrumentor(OrderedInstrumentor):
         super().__init__(rules, **clients)
         self._peers: WeakKeyDictionary[object, _Peer] = WeakKeyDictionary()
         """By socket: behind one address, there may be several servers."""
-        self._silent_until_s: dict[str, float] = {}
+        self._role_queries: defaultdict[str, RoleQuery] = defaultdict(RoleQuery)
+        """By address."""
         self._homes: set[tuple[str, str]] = set()
         """Each service, with the servers on which this process has used its keys."""
         self._primaries = Primaries()
@@ -462,11 +464,7 @@ class RedisInstrumentor(OrderedInstrumentor):
         peer, now_s = self._peer(guest), clock.monotonic()
         if now_s - peer.asked_s < age_s_max:
             return peer.role
-        role, earlier_loss = Role(), guest.loss
-        if now_s >= self._silent_until_s.get(guest.address, 0.0):
-            role = await Role.ask(guest)
-        if guest.loss is not earlier_loss:  # some proxies answer INFO by hanging up
-            self._silent_until_s[guest.address] = now_s + ROLE_S
+        role = await self._role_queries[guest.address].ask(guest)
         peer = self._peer(guest)  # the question may have opened the connection
         peer.role, peer.asked_s = role, now_s
         if role.histories:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress as ignore
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from rendezvous_raft.instrument.redis_connection import Guest
 from rendezvous_raft.protocol import counters, horizon
 from rendezvous_raft.protocol.markers import MARKER_PREFIX, MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.origins import ID_LENGTH, Origin
 from rendezvous_raft.tracking.sources import Absence
 from rendezvous_raft.tracking.writes import ServerClock
@@ -82,6 +84,36 @@ class Role(NamedTuple):
         return cls(tuple(histories), "role:slave" in facts, is_cut_off, primary, "role:" in facts)
 
 
+class RoleQuery:
+    """Asks one address for its `Role`, unless a proxy there refuses INFO by hanging up.
+
+    A failover or a restart ends connections too. So a lost connection counts as a refusal only if
+    the address has never answered INFO, and a second connection answers PING but not INFO.
+    """
+
+    def __init__(self) -> None:
+        self._backoff, self._has_answered = Backoff(), False
+
+    async def ask(self, guest: Guest) -> Role:
+        """Returns the answer, or an empty role. It may connect again."""
+        if self._backoff.is_active:
+            return Role()
+        loss, role = guest.loss, await Role.ask(guest)
+        is_frozen = self._has_answered and isinstance(guest.loss, redis.TimeoutError)
+        if guest.loss is not loss and not is_frozen:
+            loss = guest.loss
+            with ignore(redis.RedisError):
+                await guest.ask(("PING",))
+            if guest.loss is loss:
+                role = await Role.ask(guest)
+                if guest.loss is not loss and not self._has_answered:
+                    self._backoff.note_refusal()
+        if role.has_info:
+            self._has_answered = True
+            self._backoff.note_success()
+        return role
+
+
 @dataclass(slots=True)
 class Counter:
     """A counter that a write has taken."""
@@ -114,6 +146,7 @@ class History:
         self.is_sharded = False
         """Whether it runs in cluster mode, and has not shown that it is the only shard."""
         self._idle: list[Counter] = []
+        self._backoff = Backoff()
         self._notes: dict[Place, tuple[str, float]] = {}
         """The origin of writes, and when to ask again."""
 
@@ -159,7 +192,9 @@ class History:
             try:
                 stored, is_tidy = await self._read_and_tidy(guest, place, role, origin)
             except redis.RedisError:  # The write itself reports a broken connection.
-                stored, is_tidy = None, True
+                self._notes[place] = origin, clock.monotonic() + self._backoff.note_failure()
+                return origin
+            self._backoff.note_success()
             origin = _origin(guest, place, role, stored).text
             self._notes[place] = origin, clock.monotonic() + NOTES_S * is_tidy
             if stored and not role.histories:

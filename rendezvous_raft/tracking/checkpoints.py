@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.sources import NoCheckpoint, Rule, Upstream
 
@@ -29,10 +30,6 @@ GRACE_S = 0.025
 """A new checkpoint is always a little late. For this time, a read neither moves nor gives up."""
 USABLE_S = 60.0
 """A request that lasts longer takes another checkpoint, because markers get deleted or lost."""
-BACK_OFF = 5
-"""After a failure, reads proceed without an attempt for so many times the failure's duration."""
-STUCK_S = 30.0
-"""How long reads do not wait for a server that still lacks an overdue checkpoint."""
 SKIP_S_MAX = 0.5
 """How long reads move without a checkpoint, while each one arrives too late to be of use."""
 LINES_MAX = 1_000
@@ -51,6 +48,7 @@ def note_answer() -> None:
     """
     if (line := _committing.get()) is not None:
         line.answered_s = clock.monotonic()
+        line.backoff.note_success()
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +76,11 @@ class Line:
     _latest: Checkpoint = Checkpoint(-math.inf, -math.inf)
     _in_flight: dict[bool, list[Future[None]]] = field(default_factory=dict)
     """The waiting reads, by kind of driver: a read that blocks its loop cannot wait for a task."""
-    _overdue: tuple[str, float] = ("", 0.0)
+    backoff: Backoff = field(default_factory=lambda: Backoff(first_s=0.0))
+    """For the primary. It does not grow, because each read during a pause may be stale."""
+    _stuck: Backoff = field(default_factory=Backoff)
+    _overdue: dict[int, str] = field(default_factory=dict)
+    """By the second in which a read has given the checkpoint up."""
     _late_since_s: float = math.inf
     _late_until_s: float = -math.inf
     answered_s: float = -math.inf
@@ -102,13 +104,17 @@ class Line:
             if latest.failure is None:
                 if latest.serves(since_s) and latest.is_recent(now_s):
                     return latest
-            elif latest.serves(since_s) or (proceeds and self._backs_off(latest, now_s)):
+            elif latest.serves(since_s) or (proceeds and self._backs_off(latest)):
                 return Checkpoint(now_s, now_s, failure=latest.failure)
             own: list[Future[None]] = []
             if (waiting := self._in_flight.setdefault(is_async, own)) is own:
                 token = _committing.set(self)
                 try:
                     self._latest = latest = await _commit(upstream, rule, timeout_s)
+                    if latest.failure is None:
+                        self.backoff.note_success()
+                    else:
+                        self.backoff.note_failure(latest.ended_s - latest.began_s)
                     return latest
                 finally:
                     del self._in_flight[is_async]
@@ -147,22 +153,31 @@ class Line:
         self._late_until_s = now_s + min(now_s - self._late_since_s, SKIP_S_MAX)
 
     @property
-    def overdue(self) -> str:
-        """A checkpoint for which a read has recently waited in vain. Empty: none."""
-        branch_id, until_s = self._overdue
-        return branch_id if clock.monotonic() < until_s else ""
+    def overdue(self) -> list[str]:
+        """Checkpoints that reads have just given up. A server that lacks them all is stuck."""
+        return list(self._overdue.values()) if self._stuck.is_active else []
 
-    @overdue.setter
-    def overdue(self, branch_id: str) -> None:
-        self._overdue = branch_id, clock.monotonic() + STUCK_S
+    def note_overdue(self, branch_id: str, limit_s: float) -> None:
+        """Notes a checkpoint that a read with this time limit has given up.
 
-    def _backs_off(self, failed: Checkpoint, now_s: float) -> bool:
+        One checkpoint cannot show that a server is still stuck, because a failover may have lost
+        it. So the reads that do not wait add theirs, one each second. Without such reads, the
+        back-off ends, and the next read waits again.
+        """
+        now_s, known = clock.monotonic(), self._overdue if self._stuck.is_active else {}
+        recent = {second: known[second] for second in known if second + 1 >= now_s - limit_s}
+        self._overdue = {int(now_s): branch_id} | recent
+        self._stuck.note_timeout()
+
+    def note_progress(self) -> None:
+        """Notes that the server has shown one of the `overdue` checkpoints."""
+        self._stuck.note_success()
+
+    def _backs_off(self, failed: Checkpoint) -> bool:
         """Returns False for the one read that tries a silent primary again."""
-        if self.answered_s > failed.ended_s:
-            return False
-        if self._in_flight and failed.failure and failed.failure.is_silent:
-            return True
-        return now_s < failed.ended_s + BACK_OFF * (failed.ended_s - failed.began_s)
+        is_silent = failed.failure and failed.failure.is_silent
+        is_tried = is_silent and self._in_flight and self.answered_s <= failed.ended_s
+        return bool(is_tried) or self.backoff.is_active
 
 
 class Checkpoints:

@@ -48,7 +48,7 @@ class Looks:
         """Why the last look has failed."""
         self.may_recover = False
         """Whether that look was the first in a row to fail, and has only lost its connection."""
-        self.checkpoints: list[str] = []
+        self.checkpoints: set[str] = set()
         """Markers whose absence nothing excuses, because the primary may be the wrong one."""
         self._has_lost: bool | None = None
         self._late_until_s: dict[str, float] = {}

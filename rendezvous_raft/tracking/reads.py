@@ -461,7 +461,7 @@ class _Read:
                 if checkpoint.failure is None:  # A distant primary leaves the replica its time.
                     self._began_s = max(self._began_s, checkpoint.ended_s - FREE_S)
         if checkpoint.failure is None:
-            looks.checkpoints.append(checkpoint.branch_id)
+            looks.checkpoints.add(checkpoint.branch_id)
             for needs in self._repairs:
                 needs.note_repair()
         elif self._repairs and demand.cause is not Cause.FRESH:
@@ -556,10 +556,12 @@ class _Read:
     ) -> Gap:
         """Returns the likely reason why a look has not found these markers."""
         if isinstance(needs, CheckpointNeeds):
-            if not (needs.line and (overdue := needs.line.overdue)):
-                return Gap.LATE
-            looks.checkpoints.append(overdue)
-            return Gap.OVERDUE if await looks.absent({overdue: ""}) else Gap.LATE
+            if needs.line and (overdue := dict.fromkeys(needs.line.overdue, "")):
+                looks.checkpoints.update(overdue)
+                if len(await looks.absent(overdue)) == len(overdue):
+                    return Gap.OVERDUE
+                needs.line.note_progress()
+            return Gap.LATE
         if looks.witness.detached.issuperset(awaited):
             return Gap.DETACHED
         is_committed = needs.names(awaited) and not needs.session.others_open
@@ -649,8 +651,9 @@ class _Read:
                 detail += f". {problems.UNWATCHED}"
             error = problems.missing(source.server, first, detail)
         if isinstance(needs, CheckpointNeeds):
-            if gap is Gap.LATE and needs.line and clock.monotonic() - self._began_s >= limit_s:
-                needs.line.overdue = first
+            has_waited = gap is Gap.LATE and clock.monotonic() - self._began_s >= limit_s
+            if needs.line and (has_waited or gap is Gap.OVERDUE):
+                needs.line.note_overdue(first, limit_s)
         # The age keeps a context from spoiling the wait for a write that is yet to be made.
         elif gap is Gap.LATE and self._is_cookie(needs) and _age_s(lacking) >= limit_s:
             _overdue.add(hash((source.server, *lacking)))

@@ -10,7 +10,7 @@ from rendezvous_raft.admin.rules import plan_rules
 from rendezvous_raft.admin.servers import parse_server
 from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import problems, reads
+from rendezvous_raft.tracking import backoff, problems, reads
 
 
 def generated():
@@ -19,6 +19,12 @@ def generated():
     text = plan_rules(Path(__file__).with_name("absent.toml"), [server], standalone=True).addition
     (rule,) = tomllib.loads(text)["postgres"]
     return {name: rule[name] for name in ("when_late", "primary_after", "timeout", "on_timeout")}
+
+
+def fix_backoffs(monkeypatch, pause_s):
+    """Gives every further back-off this length, so that the machine's speed does not matter."""
+    monkeypatch.setattr(backoff, "COST_FACTOR", 1e9)
+    monkeypatch.setattr(backoff, "PAUSE_S_MAX", pause_s)
 
 
 class Costs:

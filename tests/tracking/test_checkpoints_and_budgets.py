@@ -43,7 +43,7 @@ def test_a_read_that_may_proceed_has_less_patience(server, timeout, proceeds, ex
 
 @pytest.mark.parametrize(
     ("since_s", "later_s", "proceeds", "tries"),
-    [(1, 9.5, True, False), (1, 10, True, True), (1, 1, False, True), (0, 20, False, False)],
+    [(1, 2.5, True, False), (1, 3, True, True), (1, 1, False, True), (0, 20, False, False)],
 )
 def test_a_failure_is_followed_by_a_back_off(server, world, since_s, later_s, proceeds, tries):
     async def commit(*_):
@@ -163,11 +163,12 @@ def test_a_child_process_and_another_server_get_their_own_line(server, monkeypat
     assert known.line(server, STRICT) is not first
 
 
-def test_a_server_counts_as_stuck_for_half_a_minute(world):
-    (line := Line()).overdue = "shop-1"
-    for pause_s, overdue in (29.5, "shop-1"), (0.5, ""):
-        world.sleep(pause_s)
-        assert line.overdue == overdue
+def test_a_stuck_server_is_asked_for_one_checkpoint_of_each_recent_second(world):
+    line = Line()
+    for number in range(400):
+        world.sleep(0.25)
+        line.note_overdue(f"shop-{number}", 5)
+    assert len(line.overdue) == 6
 
 
 def test_the_number_of_lines_is_bounded(server, monkeypatch):

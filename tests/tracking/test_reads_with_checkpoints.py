@@ -170,6 +170,25 @@ def test_a_replica_is_stuck_only_after_a_whole_wait_for_one_checkpoint(server):
     assert [server.read(fresh(), MOVING)[1] for _ in "12"] == [1, 0]
 
 
+def test_steady_reads_wait_only_once_for_a_stuck_replica(server, world):
+    server.lag_s, waits = inf, []
+    for _ in range(30):
+        waits.append(server.read(fresh(), MOVING)[1])
+        world.sleep(2)
+    assert waits == [1] + [0] * 29
+
+
+@pytest.mark.parametrize("pauses", [[3], [1, 0.5], [0.125] * 12], ids=["idle", "calm", "busy"])
+def test_reads_soon_wait_again_after_a_failover_has_lost_a_checkpoint(server, world, pauses):
+    server.lag_s = inf
+    server.read(fresh(), MOVING)
+    server.lag_s = 0.3
+    for pause_s in pauses:
+        world.sleep(pause_s)
+        outcome = server.read(fresh(), MOVING)
+    assert outcome == ("read", 0.3)
+
+
 def test_a_replica_whose_looks_fail_does_not_count_as_stuck(server):
     server.errors = [OSError()] * 1_000
     assert server.read(fresh(), rule := replace(MOVING, on_timeout="raise"))[1] == 1

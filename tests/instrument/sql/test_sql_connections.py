@@ -24,6 +24,7 @@ import psycopg
 import pytest
 from sql_applications import DJANGO, ORIGIN, Application, request
 from sql_rig import BOTH, BUMP, INSERT, READ, ROWS, Proxy, address_of, long, using
+from support.generated_rules import fix_backoffs
 from support.process_state import forget_warnings
 from support.waiting import until_sync
 
@@ -359,7 +360,7 @@ def test_a_login_that_ends_late_serves_the_next_request(
     monkeypatch.setattr(factories.MapperFactory, "_connect_anew", connect_late)
     monkeypatch.setattr(silence, "EXTENSION_S_MAX", 0.0)
     monkeypatch.setattr(primary, "UNFIT_S", 240.0)
-    monkeypatch.setattr(checkpoints, "BACK_OFF", 10_000)
+    fix_backoffs(monkeypatch, 240)
     instrument(rig, **{"fresh": True, "when_late": "wait", "timeout": 60} if is_fresh else {})
     app = rig.enter_context(Application(rig, monkeypatch))
     writer, reader = app.add(account.primary), app.add(account.replica)

@@ -29,7 +29,7 @@ from sql_rig import (
     long,
     using,
 )
-from support.generated_rules import Costs, generated
+from support.generated_rules import Costs, fix_backoffs, generated
 from support.process_state import replace_constant
 from support.waiting import until_sync
 
@@ -44,6 +44,7 @@ from rendezvous_raft.instrument.sql import twin as twin_module
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.tracking import checkpoints
+from rendezvous_raft.tracking.backoff import Backoff
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -371,7 +372,7 @@ def test_a_silent_primary_delays_one_request_and_all_are_counted(rig, costs, mon
     with rig.servers.replicating(), request():
         assert reader.execute(READ) == []
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0.1)
-    monkeypatch.setattr(checkpoints, "BACK_OFF", 10_000)
+    fix_backoffs(monkeypatch, 240)
     proxy.silent_from, connections = b"", proxy.connections
     for _ in range(5):
         with request():
@@ -380,7 +381,7 @@ def test_a_silent_primary_delays_one_request_and_all_are_counted(rig, costs, mon
     assert proxy.connections <= connections + 1
     assert costs.counted == {"no_checkpoint": 5}
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    monkeypatch.setattr(checkpoints, "BACK_OFF", 0)
+    monkeypatch.setattr(Backoff, "is_active", False)
     rig.servers.unseen(INSERT)
     with rig.servers.replicating(), request():
         assert reader.execute(READ) == ROWS
@@ -411,7 +412,7 @@ def test_abandoned_checkpoints_leave_no_backend(rig, costs, monkeypatch):
     holder, reader = rig.connect(autocommit=False), rig.connect("us")
     holder.execute(lock)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 0.3)
-    monkeypatch.setattr(checkpoints, "BACK_OFF", 0)
+    fix_backoffs(monkeypatch, 0)
     for _ in range(4):
         with request():
             assert reader.execute(READ) == []

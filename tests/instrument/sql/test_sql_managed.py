@@ -31,6 +31,7 @@ from sql_rig import (
     using,
 )
 from sqlalchemy.ext.asyncio import create_async_engine
+from support.generated_rules import fix_backoffs
 from support.process_state import forget_warnings, replace_constant
 from support.waiting import until_sync
 
@@ -383,7 +384,7 @@ def test_an_expired_token_of_a_bare_driver_is_counted_and_named_once(
         return counts
 
     problems.reported.clear()
-    monkeypatch.setattr(checkpoints, "BACK_OFF", 0)
+    fix_backoffs(monkeypatch, 0)
     tokens, patches = Tokens(rig), rig.instrument(standalone=True, on_timeout="proceed", timeout=60)
     monkeypatch.setattr(patches.primaries, "configured", tuple)
     reader = rig.connect("us")
