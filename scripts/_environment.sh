@@ -117,7 +117,10 @@ prepare() {
 # Puts the programs of `conda_install` on the PATH, after those of the system.
 use_installed_programs() {
   export PATH="$PATH:$PWD/build/deploy_tools/bin:$PWD/build/datastores/bin:$PWD/build/servers/bin"
+  PATH=$PWD/build/prometheus3/bin:$PATH # the system may have version 2
 }
+
+has_prometheus3() { [[ $(promtool --version 2>&1) =~ promtool,\ version\ [3-9] ]]; }
 
 find_conda() { command -v micromamba || command -v mamba || command -v conda; }
 
