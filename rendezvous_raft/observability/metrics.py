@@ -631,6 +631,12 @@ class SecurityMetrics:
             "Unix time at which this node's certificate, or its last CA, expires.",
             ["plane"],
         )
+        self._client_expiry = registry.gauge(
+            "tls_client_certificate_expiry_timestamp_seconds",
+            "Earliest expiry among the certificates that an application used in the last 10 min.",
+            ["client"],
+        )
+        self._client_expiries: dict[str, float] = {}
         self._refused = registry.counter(
             "raft_connections_refused", "Connections between members that were rejected."
         )
@@ -664,6 +670,14 @@ class SecurityMetrics:
     def watch_expiry(self, plane: str, expires_at_s: Callable[[], float]) -> None:
         """Calls `expires_at_s` for each scrape. `plane` is `grpc` or `raft`."""
         self._expiry.labels(plane).set_function(expires_at_s)
+
+    def set_client_expiries(self, expiries: dict[str, float]) -> None:
+        """Replaces the Unix times at which the applications' certificates expire, by name."""
+        before, self._client_expiries = self._client_expiries, expiries
+        for name in before.keys() - expiries.keys():
+            self._client_expiry.remove(name)
+        for name, expires_at_s in expiries.items() - before.items():
+            self._client_expiry.labels(name).set(expires_at_s)
 
     def connection_refused(self) -> None:
         """A connection between members was rejected."""

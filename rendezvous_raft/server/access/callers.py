@@ -1,7 +1,8 @@
-"""Remembers which certificates call a node, for two purposes.
+"""Remembers which certificates call a node, to warn of their expiry and to enforce revocation.
 
 `CallerCertificates` knows when the certificates of monitors and gateways expire. Nothing else in
-the cluster has a list of these processes.
+the cluster has a list of these processes. `ApplicationCertificates` knows the same of applications,
+which are too many to list by host.
 
 `Connections` ends the gRPC connections of revoked certificates. gRPC cannot check a revocation
 list in the handshake, and has no call that closes one connection. So the node finds the socket
@@ -23,16 +24,17 @@ from typing import TYPE_CHECKING, TypeAlias
 from urllib.parse import unquote
 
 from rendezvous_raft.tls.expiry import CertificateExpiry
+from rendezvous_raft.tls.identity import ClientRole
 
 if TYPE_CHECKING:
     from rendezvous_raft.server.access.roles import Caller
 
 CALLERS_MAX = 1_000
-"""Monitors and gateways that a node remembers."""
+"""Monitors and gateways that a node remembers, and also certificates of applications."""
 ABSENT_S = 600
-"""How long a node remembers a monitor or gateway after its last call."""
+"""How long a node remembers a caller after its last call."""
 EXPIRED_S = 86_400
-"""The same for one whose certificate has expired since, which is why it no longer calls."""
+"""The same for a monitor or gateway that no longer calls because its certificate has expired."""
 QUIET_REVIEWS = 2
 """Reviews between the last call of a revoked certificate and the end of its connection. The caller
 needs this time to receive the error that names the cause."""
@@ -75,6 +77,44 @@ class CallerCertificates:
             if key not in self._calls and now_s > seen_s + kept_s:
                 del self._seen[key]
         return [one for one, _ in self._seen.values()]
+
+
+class ApplicationCertificates:
+    """The certificates with which applications have called recently."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._seen_s: dict[tuple[str, float], float] = {}
+        """The time of the last call, by the certificate's name and expiry."""
+        self._streams: Counter[Caller] = Counter()
+
+    def note(self, caller: Caller) -> None:
+        """Notes a call. Ignores operators, viewers and the cluster's own processes."""
+        identity, key = caller.identity, (caller.signature, caller.expires_at_s)
+        if identity is None or identity.may_forward:
+            return
+        has_room = key in self._seen_s or len(self._seen_s) < CALLERS_MAX
+        if has_room and identity.role in {None, ClientRole.CLIENT}:
+            self._seen_s[key] = self._now_s()
+
+    @contextmanager
+    def streaming(self, caller: Caller) -> Generator[None]:
+        """Counts a caller as present until the block ends."""
+        self._streams[caller] += 1
+        try:
+            yield
+        finally:
+            self._streams[caller] -= 1
+            if not self._streams[caller]:
+                del self._streams[caller]
+
+    def expiries(self) -> dict[str, float]:
+        """Returns the earliest expiry of each name, and forgets the callers that have left."""
+        for caller in self._streams:
+            self.note(caller)
+        since_s = self._now_s() - ABSENT_S
+        self._seen_s = {key: at_s for key, at_s in self._seen_s.items() if at_s >= since_s}
+        return dict(sorted(self._seen_s, reverse=True))
 
 
 class Connections:

@@ -14,7 +14,11 @@ from typing import TYPE_CHECKING, Literal
 
 from rendezvous_raft.errors import PermissionDenied, RendezvousError, Unauthenticated
 from rendezvous_raft.observability.logs import get_logger
-from rendezvous_raft.server.access.callers import CallerCertificates, Connections
+from rendezvous_raft.server.access.callers import (
+    ApplicationCertificates,
+    CallerCertificates,
+    Connections,
+)
 from rendezvous_raft.server.access.roles import Caller, Permission, roles_with
 from rendezvous_raft.tls.identity import identify
 
@@ -68,6 +72,7 @@ class Access:
         self.revoked: RevocationList | None = revocations.current() if revocations else None
         """The list as of the last review. None: the settings name none."""
         self.caller_certificates = CallerCertificates(time.time)
+        self.application_certificates = ApplicationCertificates(time.time)
         self.connections = Connections()
         self.after_review: list[Callable[[], None]] = []
         """Functions to call after each review."""
@@ -75,7 +80,9 @@ class Access:
         self._reviews: asyncio.Task[None] | None = None
         self._cluster_id = cluster_id
         self._compat = compat
-        self._cached = lru_cache(CERTIFICATES_CACHED_MAX)(self._identify)
+        self._parsed = lru_cache(CERTIFICATES_CACHED_MAX)(self._identify)
+        self._cached = lru_cache(CERTIFICATES_CACHED_MAX)(self._note)
+        """Each review empties this cache, so a caller is noted once per review, not per call."""
         self._through = lru_cache(CERTIFICATES_CACHED_MAX)(Caller.through)
 
     def check(
@@ -125,6 +132,11 @@ class Access:
             return via
         caller = self.caller(certificate or None)
         return caller if caller is _UNREADABLE else self._through(caller, via)
+
+    def _note(self, certificate: bytes | None, is_compat: bool) -> Caller:  # noqa: FBT001
+        caller = self._parsed(certificate, is_compat)
+        self.application_certificates.note(caller)
+        return caller
 
     def _identify(self, certificate: bytes | None, is_compat: bool) -> Caller:  # noqa: FBT001
         try:
@@ -278,6 +290,8 @@ class Access:
                 del self._open[end]
                 end(error)
         self.quotas.forget_idle()
+        self._cached.cache_clear()
+        self._metrics.set_client_expiries(self.application_certificates.expiries())
         if self.audit is not None:
             self.audit.tick()
         for function in self.after_review:

@@ -2,7 +2,7 @@
 
 The caller is identified once for each gRPC call, and so once for an `Execute` stream. A method is
 wrapped once, when its handler is registered. While access control has nothing to do, only the
-methods that show the certificates of monitors and gateways are.
+methods that show the certificates of monitors, gateways and the SDK's streams are.
 """
 
 from __future__ import annotations
@@ -66,6 +66,8 @@ class Authorizer:
         is_compat = service.startswith("compat.")
         if name in _SHOW_CERTIFICATES:
             rpc = replace(rpc, method=self._noting_certificate(rpc.method, is_compat=is_compat))
+        if name == "Execute":
+            rpc = replace(rpc, method=self._noting_stream(rpc.method))
         if not access.is_active:
             return rpc
         admitted = self._admitted(rpc.method, rule, action)
@@ -141,6 +143,16 @@ class Authorizer:
             if kind is None or call.metadata(SENDER_KEY) is not None:
                 return await method(request, call)
             with self._access.caller_certificates.calling(kind, caller, call.context.peer()):
+                return await method(request, call)
+
+        return noting
+
+    def _noting_stream(self, method: Method) -> Method:
+        """Keeps an application's certificate in the metrics, although a stream shows it once."""
+
+        async def noting(request: Any, call: Call) -> Any:
+            caller = self._access.caller(peer_certificate(call.context) or None)
+            with self._access.application_certificates.streaming(caller):
                 return await method(request, call)
 
         return noting

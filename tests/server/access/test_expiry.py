@@ -1,4 +1,4 @@
-"""The expiry of a member, a gateway or a monitor is seen before it hurts."""
+"""The expiry of a member, a gateway, a monitor or an application is seen before it hurts."""
 
 from __future__ import annotations
 
@@ -140,6 +140,32 @@ def test_a_node_remembers_a_caller_longer_if_its_certificate_has_expired(secured
     assert known.current()
     now_s += 1
     assert not known.current()
+
+
+@pytest.mark.parametrize("mode", ["enforce", "off"])
+async def test_a_node_exports_when_an_applications_certificate_expires(secured, mode):
+    await secured.start(authorization=mode, grpc_tls_crl=None, audit_log=None)
+    for days in (3, 30):  # only one of two processes has the renewed certificate
+        secured.set_validity(secured.issued["client"].certificate, ends_in=days * DAY)
+        await (await secured.sdk("client")).register_branch("posts", request_id="r")
+    await (await secured.sdk("viewer")).shard_map()
+    await secured.server.access.review()
+    _, text = await page(secured.server.http_address, "/metrics")
+    found = re.findall(r'client_certificate_expiry\w+\{client="(.+)"\} (\S+)', text)
+    assert {name: round((float(end) - time.time()) / 86_400) for name, end in found} == {
+        "client": 3
+    }
+
+
+def test_a_node_forgets_an_application_only_after_its_stream_has_ended(secured):
+    caller = Caller.of(identify(secured.issued["client"].certificate.read_bytes(), "shop"))
+    now_s = 0
+    known = callers.ApplicationCertificates(lambda: now_s)
+    with known.streaming(caller):
+        now_s += 10 * callers.ABSENT_S
+        assert known.expiries() == {"client": caller.expires_at_s}
+    now_s += callers.ABSENT_S + 1
+    assert not known.expiries()
 
 
 def test_the_log_warns_once_per_hour_and_at_the_expiry():
