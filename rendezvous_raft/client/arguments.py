@@ -125,5 +125,5 @@ class Hooks:
         """Receives the reason why a received context was ignored.
 
         The client never calls it: pass it as `on_dropped` to `RendezvousContext.decode` or
-        `from_headers`. The reason is `too_long`, `version` or `malformed`.
+        `from_headers`. The reason is `too_long`, `version`, `malformed` or `shape`.
         """

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from operator import methodcaller
+from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from rendezvous_raft.context.lineage import ANY_SERVICE, Lineage
@@ -50,6 +51,15 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 DropHook = Callable[[str], None]
 """Receives the reason why a value was ignored: `too_long`, `version` or `malformed`."""
+
+
+class _HasItems(Protocol):
+    """A mapping, or headers such as those of `http.client`, `email` and `wsgiref`."""
+
+    def items(self) -> Iterable[tuple[str | bytes, object]]: ...
+
+
+Headers = _HasItems | Iterable[tuple[str | bytes, object]]
 
 
 class _Snapshot:
@@ -202,7 +212,7 @@ class RendezvousContext(_Snapshot):
     @classmethod
     def from_headers(
         cls,
-        headers: Mapping[str, object] | Iterable[tuple[str | bytes, object]],
+        headers: Headers | None,
         *,
         on_dropped: DropHook | None = None,
     ) -> RendezvousContext | None:
@@ -212,26 +222,50 @@ class RendezvousContext(_Snapshot):
         headers count together, because a sender may pass on the one that it has received.
 
         Args:
-            headers: A mapping or pairs. The case of the names does not matter.
-            on_dropped: See `decode`.
+            headers: A mapping, pairs, or an object with `items()`, such as the headers of
+                `http.server`, `urllib` or `wsgiref`. The case of the names does not matter.
+            on_dropped: See `decode`. The reason is `shape` if `headers` is none of the above.
         """
-        member: str | None = None
-        texts: list[object] = []
-        for name, value in headers.items() if isinstance(headers, (dict, Mapping)) else headers:
-            lower_name = _text(name).lower()
-            if lower_name in {CONTEXT_HEADER, CONTEXT_HEADER_JMS}:
-                texts.append(value)
-            elif lower_name == "baggage":
-                from rendezvous_raft.context import baggage as w3c  # noqa: PLC0415 - rarely needed
-
-                member = w3c.find(_text(value)) or member
+        try:
+            texts = [] if headers is None else _context_texts(headers)
+        except (TypeError, ValueError):
+            if on_dropped is not None:
+                on_dropped("shape")
+            return None
         if len(texts) < 2:
-            return cls.decode(texts[0] if texts else member, on_dropped=on_dropped)
+            return cls.decode(texts[0] if texts else None, on_dropped=on_dropped)
         is_too_long = len(texts) > HEADERS_MAX
         merged = None if is_too_long else _merged([cls.decode(text) for text in texts])
         if merged is None and on_dropped is not None:
             on_dropped("too_long" if is_too_long else "malformed")
         return merged
+
+
+def header_pairs(headers: Any) -> Any:
+    """Returns the `(name, value)` pairs of a library's headers, and any other value unchanged."""
+    if isinstance(headers, (dict, Mapping)):
+        return headers.items()
+    if not callable(getattr(headers, "items", None)):
+        return headers
+    # The metadata of `grpc.aio` iterates over pairs, and its `items()` has lists as values.
+    yields_pairs = isinstance(headers, Iterable) and isinstance(next(iter(headers), None), tuple)
+    return headers if yields_pairs else headers.items()
+
+
+def _context_texts(headers: Headers) -> list[object]:
+    """Returns the values of all context headers. Without any, returns the one in the baggage."""
+    member = ""
+    texts: list[object] = []
+    for name, value in header_pairs(headers):
+        lower_name = _text(name).lower()
+        if lower_name in {CONTEXT_HEADER, CONTEXT_HEADER_JMS}:
+            # `http.client` keeps the optional white space around a value.
+            texts.append(value.strip(" \t\r\n") if isinstance(value, str) else value)
+        elif lower_name == "baggage":
+            from rendezvous_raft.context import baggage as w3c  # noqa: PLC0415 - rarely needed
+
+            member = w3c.find(_text(value)) or member
+    return [member] if member and not texts else texts
 
 
 def _merged(found: list[RendezvousContext | None]) -> RendezvousContext | None:

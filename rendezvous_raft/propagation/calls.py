@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
@@ -26,6 +26,7 @@ from rendezvous_raft.context import (
 )
 from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.context.session import hurry_hooks
+from rendezvous_raft.context.value import Headers
 from rendezvous_raft.propagation.drops import counting_drops, report_drop
 from rendezvous_raft.system import Logger
 from rendezvous_raft.system.clock import monotonic
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from rendezvous_raft.propagation.cookie import BrowserCookie
     from rendezvous_raft.propagation.headers import RequestSize
 
-Headers = Mapping[str, object] | Iterable[tuple[str | bytes, object]]
 RequestStarter = Callable[[], AbstractContextManager[object]]
 """Returns a block in which a new request is the current one, as `client.request` does."""
 CONFIRMATION_S_MAX = 1.0

@@ -25,6 +25,7 @@ from rendezvous_raft.context import (
     RendezvousContext,
     current_session,
 )
+from rendezvous_raft.context.value import header_pairs
 from rendezvous_raft.errors import DeadlineExceeded, InvalidArgument
 from rendezvous_raft.propagation.calls import context_with_room, wait_until
 from rendezvous_raft.propagation.drops import counting_drops
@@ -118,9 +119,10 @@ def find_context(
     if content is None and drop is not None:
         drop("shape")
     for carrier in _carriers(content, WRAPPERS_MAX):
-        fields = {name: _plain(value) for name, value in carrier.items()}
+        pairs = carrier.pairs if isinstance(carrier, _RepeatedFields) else carrier.items()
+        fields = [(name, _plain(value)) for name, value in pairs]
         context = RendezvousContext.from_headers(fields, on_dropped=drop)
-        context = context or _context_of_the_original(fields)
+        context = context or _context_of_the_original(dict(fields))
         if context is not None:
             return context
     return None
@@ -143,21 +145,40 @@ def _as_mapping(message: Any) -> Mapping[Any, object] | None:
             return parsed if isinstance(parsed := parse_json(message), Mapping) else None
         case [str() | bytes(), Mapping() as entry]:  # of a stream in Redis
             return entry
-    pairs = items() if callable(items := getattr(message, "items", None)) else message
-    return _from_pairs(pairs) if isinstance(pairs, Iterable) else None
+    pairs = header_pairs(message)
+    if not isinstance(pairs, Iterable):
+        return None
+    return _from_pairs(pairs, last_may_win=not hasattr(message, "items"))
 
 
-def _from_pairs(pairs: Iterable[object]) -> dict[Any, object] | None:
-    fields: dict[Any, object] = {}
+class _RepeatedFields(dict[Any, object]):
+    """Headers in which a name occurs twice. The dict has the last value, and `pairs` has all."""
+
+    def __init__(self, pairs: list[tuple[Any, object]]) -> None:
+        super().__init__(pairs)
+        self.pairs = pairs
+
+
+def _from_pairs(pairs: Iterable[object], *, last_may_win: bool) -> dict[Any, object] | None:
+    """Returns the headers, or None if they are no pairs.
+
+    With `last_may_win`, the last context counts if the contexts cannot be merged. In Kafka's lists
+    of headers, a producer replaces a header by appending another one.
+    """
+    found: list[tuple[Any, object]] = []
     for pair in pairs:
         match pair:
             case [str() | bytes() as name, value]:
-                fields[name] = value
+                found.append((name, value))
             case {**header} if len(header) == 1:  # Kafka in AWS Lambda
-                fields |= header
+                found += header.items()
             case _:
                 return None
-    return fields
+    fields = dict(found)
+    if len(fields) == len(found):
+        return fields
+    merged = RendezvousContext.from_headers((name, _plain(value)) for name, value in found)
+    return fields if last_may_win and merged is None else _RepeatedFields(found)
 
 
 def _carriers(message: object, wrappers_left: int) -> Iterator[Mapping[Any, object]]:
@@ -179,7 +200,7 @@ def _carriers(message: object, wrappers_left: int) -> Iterator[Mapping[Any, obje
             yield message
             inner = [only]
         case {"topic": _, "offset": _, "headers": [*pairs]}:  # Kafka
-            yield _from_pairs(pairs) or {}
+            yield _from_pairs(pairs, last_may_win=True) or {}
             inner = [parse_json(message.get("value"), is_base64=True)]
         case {"basicProperties": properties} | {"messageID": _, "properties": properties}:  # MQ
             inner = [properties, parse_json(message.get("data"), is_base64=True)]
