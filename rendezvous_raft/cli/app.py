@@ -220,6 +220,7 @@ class LazyGroup(click.Group):
         if not isinstance(command, click.Command):
             raise TypeError(f"{lazy.target} is not a command")
         accept_spellings(command)
+        _keep_summaries_whole(command)
         own = [name for name in os.environ if name.startswith(inputs.PREFIX + cmd_name.upper())]
         inputs.warn_of_unknown_variables(own, set(variables_of(command, cmd_name)))
         return command
@@ -259,6 +260,13 @@ class LazyGroup(click.Group):
         for section, rows in sections.items():
             with formatter.section(section):
                 formatter.write_dl(rows)
+
+
+def _keep_summaries_whole(command: click.Command) -> None:
+    """Sets `short_help` of all subcommands. Click wraps that text, but cuts a docstring short."""
+    for inner in command.commands.values() if isinstance(command, click.Group) else ():
+        inner.short_help = inner.get_short_help_str(limit=len(inner.help or ""))
+        _keep_summaries_whole(inner)
 
 
 def _click_command(name: str, kind: type[Command]) -> click.Command:

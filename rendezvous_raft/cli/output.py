@@ -199,9 +199,14 @@ def wrapped(text: str, indent: str = "", *, first_indent: str | None = None) -> 
 
 
 def duration_text(seconds: float) -> str:
-    """Returns a duration for people: `412 ms`, `1.9 s`, `3 min`."""
+    """Returns a duration for people: `412 ms`, `1.9 s`, `3 min`, `2.5 h`, `14 d`."""
     if abs(seconds) < 1:
         return f"{seconds * 1_000:.0f} ms"
     if abs(seconds) < 120:
         return f"{seconds:.1f} s"
-    return f"{seconds / 60:.0f} min"
+    hours = seconds / 3_600
+    if abs(hours) < 2:
+        return f"{seconds / 60:.0f} min"
+    if abs(hours) < 48:
+        return f"{round(hours, 1):g} h"
+    return f"{round(hours / 24, 1):g} d"

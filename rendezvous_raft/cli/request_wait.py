@@ -23,6 +23,7 @@ from rendezvous_raft.cli.output import (
     duration_text,
     print_json_line,
     print_text,
+    table_lines,
     wrapped,
 )
 from rendezvous_raft.cli.request_views import (
@@ -159,9 +160,32 @@ def wait(
                 names_log.disabled = False
 
     result = run(session, work, writes=False)
-    session.print_answer(result, *_result_tables(request_id, result))
+    summary, *details = _result_tables(request_id, result)
+    text = [f"request {request_id}", *wrapped(_outcome_text(result), "")]
+    for table in details:
+        text += "", *table_lines(table)
+    session.print_answer(result, summary, *details, text=text)
     if result.timed_out:
         ctx.exit(ExitCode.TIMED_OUT)
+
+
+def _outcome_text(result: WaitResult) -> str:
+    """Returns how a wait ended, and what that means for a read."""
+    blocked = duration_text(result.blocked_for)
+    if result.timed_out:
+        return f"timed out after {blocked}: a read may be inconsistent now"
+    if not result.known:
+        return (
+            "not blocked: the request has never used this service, region or tag; if a name is"
+            " wrong, `rendezvous request show` lists the right ones"
+        )
+    if result.expired and not result.unregistered_branches:
+        return "not blocked: the request has expired with all of its branches closed"
+    if result.outcome is WaitOutcome.IMMEDIATE:
+        return "not blocked: all branches that it waits for are closed"
+    if result.prevented_inconsistency:
+        return f"released after {blocked}: prevented an inconsistent read"
+    return f"released after {blocked}: ignored open branches to avoid a deadlock"
 
 
 def _result_tables(request_id: str, result: WaitResult) -> list[Table]:
@@ -332,16 +356,6 @@ class Explainer:
                 )
 
     def _print_end(self, result: WaitResult) -> None:
-        blocked = duration_text(result.blocked_for)
-        text = {
-            WaitOutcome.IMMEDIATE: "not blocked: all branches that it waits for are closed",
-            WaitOutcome.BLOCKED: f"released after {blocked}: prevented an inconsistent read",
-            WaitOutcome.TIMED_OUT: f"timed out after {blocked}: a read may be inconsistent now",
-        }[result.outcome]
-        if result.outcome is WaitOutcome.BLOCKED and not result.prevented_inconsistency:
-            text = f"released after {blocked}: ignored open branches to avoid a deadlock"
-        if result.expired and not result.unregistered_branches:
-            text = "not blocked: the request has expired with all of its branches closed"
         for branch_id in result.unregistered_branches:
             self._print(
                 f"{self._elapsed()}  visible, although not registered  {branch_id}",
@@ -349,12 +363,7 @@ class Explainer:
             )
         for name in result.unannounced:
             self._print(f"{self._elapsed()}  {name}", {"unannounced": name})
-        if not result.known and not result.timed_out:
-            text = (
-                "not blocked: the request has never used this service, region or tag; if a name is"
-                " wrong, `rendezvous request show` lists the right ones"
-            )
-        self._print(f"{self._elapsed()}  {text}", {"ended": result})
+        self._print(f"{self._elapsed()}  {_outcome_text(result)}", {"ended": result})
 
     def _print(self, text: str, value: object) -> None:
         if self._session.is_json:

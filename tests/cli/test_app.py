@@ -49,6 +49,15 @@ def test_every_command_explains_itself_and_has_a_json_twin(
     )
 
 
+@pytest.mark.parametrize("group", sorted({path[:-1] for path in leaves(app)}), ids=" ".join)
+def test_help_lists_each_command_with_a_whole_sentence(
+    invoke: Invoke, group: tuple[str, ...]
+) -> None:
+    _usage, *lines = invoke(*group, "--help").stdout.splitlines()
+    assert lines
+    assert [line for line in lines if line.endswith("...")] == []
+
+
 @pytest.mark.parametrize(
     ("line", "suggestion"),
     [
@@ -138,7 +147,16 @@ def test_every_error_has_a_next_step() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "text"), [(0.0124, "12 ms"), (1.94, "1.9 s"), (-0.5, "-500 ms"), (600, "10 min")]
+    ("seconds", "text"),
+    [
+        (0.0124, "12 ms"),
+        (1.94, "1.9 s"),
+        (-0.5, "-500 ms"),
+        (600, "10 min"),
+        (9_000, "2.5 h"),
+        (86_400, "24 h"),
+        (14 * 86_400, "14 d"),
+    ],
 )
 def test_durations_for_people(seconds: float, text: str) -> None:
     assert duration_text(seconds) == text

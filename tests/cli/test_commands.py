@@ -133,6 +133,15 @@ def test_wait_says_what_it_prevented(invoke: Invoke, cluster: FakeCluster) -> No
     assert call["zone"] is None  # not given is not the root zone
 
 
+def test_wait_gives_people_a_sentence_and_pipes_their_columns(invoke: Invoke) -> None:
+    request, outcome = invoke("request wait r1 -o table").stdout.splitlines()
+    assert request == "request r1"
+    assert outcome.startswith("released after ")
+    assert outcome.endswith(": prevented an inconsistent read")
+    columns = "request\toutcome\tprevented\tblocked for\trevision\tknown\nr1\tblocked\tyes\t"
+    assert invoke("request wait r1 -o plain").stdout.startswith(columns)
+
+
 def test_wait_that_times_out_shows_why_and_exits_5(invoke: Invoke, cluster: FakeCluster) -> None:
     branch = results.OpenBranch("b1", "post-storage", "", "", ("us",), 1.9, True)
     cluster.answers["wait_request"] = results.WaitResult(

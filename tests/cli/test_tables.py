@@ -119,12 +119,12 @@ def test_a_usual_list_of_requests_is_a_table(invoke: Invoke, cluster: FakeCluste
         12,
         1,
         ("post-storage", "media", "audit"),
-        dt.datetime.now(dt.UTC) - dt.timedelta(hours=2),
+        dt.datetime.now(dt.UTC) - dt.timedelta(minutes=100),
     )
     cluster.answers["list_requests"] = [results.RequestPage((summary,) * 2, "", 40)]
     assert invoke("request list", env=TERMINAL).stdout.splitlines() == [
         "request                     status  open     age      services",
-        *["01MAFRYVXF8N3WXG6DM2S12PJK  open    1 of 12  120 min  post-storage, media …"] * 2,
+        *["01MAFRYVXF8N3WXG6DM2S12PJK  open    1 of 12  100 min  post-storage, media …"] * 2,
     ]
     cluster.answers["list_requests"] = [results.RequestPage((), "", 40)]
     assert invoke("request list", env=TERMINAL).stdout == "no requests\n"
