@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,8 +15,9 @@ from pathlib import Path
 
 import pytest
 import redis
+from support.waiting import until_sync
 
-from rendezvous_raft import Client
+from rendezvous_raft import Client, RendezvousContext
 from rendezvous_raft.tls.client_files import ClientTlsFiles
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -96,6 +98,37 @@ def test_the_cluster_tutorial_prints_what_it_shows() -> None:
             output = done.stdout
             statuses.append(done.returncode)
     assert statuses == [0, 0, 0, 5, 0, 0], "only the blocked wait times out"
+
+
+@pytest.mark.skipif(shutil.which("grpcurl") is None, reason="grpcurl is not installed")
+def test_the_grpc_page_prints_what_it_shows() -> None:
+    page = (ROOT / "docs" / "grpc.md").read_text(encoding="utf-8")
+    start, *calls, to_hex = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    with dev("--json", *start.removeprefix("rendezvous dev").split()) as process:
+        started = json.loads(process.stdout.readline())
+        register, wait, close = (with_real_values(call, started) for call in calls)
+        registered = output_of("bash", text=register)
+        with (
+            Client(started["nodes"][1]["grpc"]) as client,
+            subprocess.Popen(["bash", "-c", f"exec {wait}"], stdout=subprocess.PIPE) as waiting,
+        ):
+            try:
+                until_sync(lambda: client.describe_request("r1").waiters)
+                output_of("bash", text=close)
+                released = waiting.communicate()[0].decode()
+            finally:
+                waiting.kill()
+            identity = client.wait_request("r1").cluster_identity
+        (flags,) = re.findall(r"`(-import-path .*?)`", page)
+        output_of("bash", text=f"cd '{ROOT}'; " + wait.replace("grpcurl", f"grpcurl {flags}"))
+    outputs = registered, released, output_of("bash", text=to_hex)
+    for shown, output in zip(
+        re.findall(r"```text\n(.*?)```", page, re.DOTALL), outputs, strict=True
+    ):
+        assert re.fullmatch(re.escape(shown).replace("…", ".*"), output, re.DOTALL), output
+    number = json.loads(registered)["cluster_identity"]
+    digits = output_of("bash", text=re.sub(r"\d+$", number, to_hex)).strip()
+    assert RendezvousContext.decode(f"1;r=r1;c={digits}").cluster_identity == identity
 
 
 def with_real_values(commands: str, started: dict) -> str:
