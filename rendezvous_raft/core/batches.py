@@ -11,7 +11,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
 
-from rendezvous_raft.core.commands import NewBranch, RegisterMany
+from rendezvous_raft.core.commands import CONTENT_FIELDS, NewBranch, RegisterMany
 from rendezvous_raft.types import BranchId, CommandId, RequestId
 
 ID_OVERHEAD_BYTES = 4
@@ -19,9 +19,7 @@ ID_OVERHEAD_BYTES = 4
 SHAPE_OVERHEAD_BYTES = 16
 
 # The hash of an enum member is slow, so this takes its value.
-_shape_of = attrgetter(
-    "service", "tag", "kind._value_", "regions", "zone", "parent_branch_id", "monitored", "locator"
-)
+_shape_of = attrgetter(*("kind._value_" if name == "kind" else name for name in CONTENT_FIELDS))
 
 
 class Registration(Protocol):
@@ -89,7 +87,11 @@ def without(command: RegisterMany, place: int) -> RegisterMany:
 
 
 def with_id(new: NewBranch, branch_id: BranchId) -> NewBranch:
-    """Returns the same branch under another id. `replace` takes several times as long."""
+    """Returns the same branch under another id.
+
+    This runs for each call of a series, so it names the fields. `content_of` would take almost
+    twice as long, and `replace` several times as long.
+    """
     return NewBranch(
         branch_id,
         new.service,

@@ -11,6 +11,7 @@ machine relies on that, and rejects only what depends on the state.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import TypeAlias
 
 from rendezvous_raft.protocol.shard_map import Shard, ShardMap
@@ -60,7 +61,10 @@ class Scope:
 
 @value
 class NewBranch:
-    """A branch to register. `regions` is sorted, without duplicates, and empty unless REGIONAL."""
+    """A branch to register. `regions` is sorted, without duplicates, and empty unless REGIONAL.
+
+    This class defines the fields of a branch. To add one, follow "Add a field" in `DESIGN.md`.
+    """
 
     branch_id: BranchId
     service: Service
@@ -71,6 +75,12 @@ class NewBranch:
     parent_branch_id: BranchId = BranchId("")
     monitored: bool = True
     locator: bytes = b""
+
+
+CONTENT_FIELDS = NewBranch.__match_args__[1:]
+"""The names of all fields of a branch except its id."""
+content_of = attrgetter(*CONTENT_FIELDS)
+"""Returns the values of `CONTENT_FIELDS` in a `NewBranch` or in a stored `Branch`."""
 
 
 @value

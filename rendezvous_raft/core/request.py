@@ -14,7 +14,7 @@ from struct import Struct
 from types import MappingProxyType
 from typing import TypeAlias
 
-from rendezvous_raft.core.commands import Close, NewBranch
+from rendezvous_raft.core.commands import Close, NewBranch, content_of
 from rendezvous_raft.types import (
     BranchId,
     BranchKind,
@@ -177,16 +177,7 @@ class Branch:
 
     def has_content_of(self, new: NewBranch) -> bool:
         """Returns whether a registration has the same content as this branch (semantics G2)."""
-        return (
-            self.service == new.service
-            and self.tag == new.tag
-            and self.kind is new.kind
-            and self.regions == new.regions
-            and self.zone == new.zone
-            and self.parent_branch_id == new.parent_branch_id
-            and self.monitored == new.monitored
-            and self.locator == new.locator
-        )
+        return content_of(self) == content_of(new)
 
     def bits_of(self, close: Close) -> int:
         """Returns the bits of the mask that a close refers to, or 0 for an unknown region (W4)."""

@@ -5,6 +5,8 @@ A line of the file is never changed. A new version adds a file of its own.
 
 from __future__ import annotations
 
+import hashlib
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import get_args
 
@@ -199,3 +201,33 @@ def test_what_version_1_knows_is_written_as_version_1() -> None:
     assert {golden(1)[name][1] for name in COMMANDS} == {1}
     assert {golden(2)[name][1] for name in COMMANDS_OF_2} == {1, 2}
     assert golden(2)["activate"][1] == 1
+
+
+def fields_set_in(value: object) -> set[str]:
+    """Returns the fields of a command and of its parts that do not have their defaults."""
+    if isinstance(value, tuple):
+        return set().union(*map(fields_set_in, value))
+    found = set()
+    for field in fields(value) if is_dataclass(value) else ():
+        if (inner := getattr(value, field.name)) != field.default:
+            found |= {f"{type(value).__name__}.{field.name}", *fields_set_in(inner)}
+    return found
+
+
+def test_a_new_field_needs_a_new_command_version() -> None:
+    """An older member halts at a field that it does not know. See core/DESIGN.md."""
+    known: set[str] = set()
+    for version in sorted(ALL):
+        used = {name: fields_set_in(command) for name, command in ALL[version].items()}
+        for name, names in used.items():
+            if new := names - known:
+                assert golden(version)[name][1] == version, f"{name} has {new}"
+        known.update(*used.values())
+    classes = [one for one in vars(c).values() if is_dataclass(one)]
+    assert known >= {f"{one.__name__}.{field.name}" for one in classes for field in fields(one)}
+
+
+def test_released_versions_get_no_other_bytes() -> None:
+    """A command with a new field belongs in the file of a new version."""
+    released = b"".join(line for version in range(1, 7) for line in golden(version).values())
+    assert hashlib.sha256(released).hexdigest().startswith("c2b2b04af44de2f4")
