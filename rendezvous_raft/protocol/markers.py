@@ -71,7 +71,7 @@ MONGODB_HORIZON_ALLOWED = "=horizon-allowed"
 MARKER_TTL_S_MIN = 7_200
 """Readers expect the markers of the last hour on every replica."""
 NO_CLUSTER = "Redis Cluster may store the data and its marker on different servers"
-"""Why a cluster is not supported (T4)."""
+"""Why a cluster is not supported (B4)."""
 BESIDE = b"beside:"
 """What the locator of a branch begins with if its marker follows the call. The origin follows."""
 COUNTED = b"counted:"

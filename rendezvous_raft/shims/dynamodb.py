@@ -1,7 +1,7 @@
 """Writes items to DynamoDB together with a branch, for boto3.
 
 A global table replicates item by item, and its transactions are atomic only in the region of the
-writer. So the marker is on the item itself (T15): `rv_prev` lists the branches of the item, and
+writer. So the marker is on the item itself (B15): `rv_prev` lists the branches of the item, and
 `rv_bid` is the last of them.
 
 An overwrite has to keep the branches that the item lists. The first attempt assumes that there are

@@ -1,7 +1,7 @@
 """Writes documents to MongoDB together with a branch, for pymongo, synchronous and asyncio.
 
 A replica set replicates each change of a document as a whole. So the marker is in the document
-itself: the field `_rv` lists its branches (T25). A write changes the data and adds its branch to
+itself: the field `_rv` lists its branches (B25). A write changes the data and adds its branch to
 the list with one atomic update.
 
 Several documents that are inserted together need only one branch. A member applies all changes in

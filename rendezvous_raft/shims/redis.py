@@ -2,7 +2,7 @@
 
 A transaction (MULTI/EXEC) has the data, the marker of the branch, and an entry in the stream of the
 service. A replica applies all of it at once. So whoever sees the marker also sees the data, and
-monitors that read the stream learn of it at once (T1, T2).
+monitors that read the stream learn of it at once (B1, B2).
 
 redis-py needs much more time for the five commands of that transaction than for one. So `write`
 sends them as one script, which replicas also apply at once. If the server refuses the script, the

@@ -1,6 +1,6 @@
 """Writes objects to S3 together with a branch, for boto3.
 
-S3 cannot write two objects as one, so a write has two steps (T20):
+S3 cannot write two objects as one, so a write has two steps (B20):
 
 1. The marker object `rendezvous/<branch id>` says which key the branch writes.
 2. The data object lists the branch in its metadata.

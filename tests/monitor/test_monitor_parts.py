@@ -133,17 +133,26 @@ def test_every_branch_gets_exactly_one_of_three_answers(answers: list[EndpointAn
         assert all(answer.error is None and branch_id in answer.visible for answer in answers)
 
 
+def test_no_code_names_both_a_rule_of_monitors_and_one_of_calls() -> None:
+    docs = Path(__file__).resolve().parents[2] / "docs"
+    of_monitors, of_calls = (
+        set(re.findall(r"(?m)^([A-Z])\d", (docs / f"{name}-rules.txt").read_text()))
+        for name in ("monitor", "semantics")
+    )
+    assert of_monitors - of_calls == of_monitors == set("BVMX")
+
+
 def test_the_rules_that_the_code_names_are_written_down() -> None:
     root = Path(__file__).resolve().parents[2]
     rules = re.findall(
-        r"^[TVMX]\d+(?= )", (root / "docs/monitor-rules.txt").read_text(), re.MULTILINE
+        r"^[BVMX]\d+(?= )", (root / "docs/monitor-rules.txt").read_text(), re.MULTILINE
     )
     named = {
         rule: path.name
         for directory in ("monitor", "shims", "propagation")
         for path in (root / "rendezvous_raft" / directory).rglob("*.*")
         if path.suffix in {".py", ".md"}
-        for rule in re.findall(r"\b[TVMX]\d+\b", path.read_text())
+        for rule in re.findall(r"\b[BTVMX]\d+\b", path.read_text())
     }
     assert named
     assert not {rule: file for rule, file in named.items() if rule not in rules}

@@ -199,7 +199,7 @@ class SqlProbeContract:
         await primary.close()
 
     async def test_a_server_ends_slow_queries_itself(self, store: SqlStore) -> None:
-        """T11: the client may be gone."""
+        """B11: the client may be gone."""
         server = type(store.connect("eu"))(store.url("eu", "monitor"), timeout_s=1.5)
         ((limit_ms,),) = await server.run(self.show_limit)
         assert int(limit_ms) == 1_500

@@ -1,7 +1,7 @@
 """The demo's Redis datastore: a server and its replica in another "region", behind a delayed link.
 
 A write sets the post and the marker of its branch in one MULTI/EXEC, which the replica also applies
-as one (docs/monitor-rules.txt V9, T1). The Redis integration of a service should do the same.
+as one (docs/monitor-rules.txt V9, B1). The Redis integration of a service should do the same.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Probes DynamoDB for items that list a branch.
 
-The locator of a branch names the table and the key of its item (T15). The probe reads up to 100
+The locator of a branch names the table and the key of its item (B15). The probe reads up to 100
 items with one request, from the replica of its region and with consistent reads. So a branch counts
-as visible if a consistent read in this region returns its write or a later one (T17).
+as visible if a consistent read in this region returns its write or a later one (B17).
 
 A branch has no locator if its writer died before the registration, or does not use the SDK. The
 probe looks up its key in the index of `rv_bid`. Without that index, the branch counts as absent.

@@ -1,6 +1,6 @@
 """Probes MongoDB for markers: documents of `rendezvous_branches`, and the lists `_rv` of the shims.
 
-Members of a replica set apply changes in order, and each change of a document as a whole (T25). The
+Members of a replica set apply changes in order, and each change of a document as a whole (B25). The
 probe connects to each member directly, and asks with the read concern `majority`: a failover cannot
 undo what it finds.
 """

@@ -51,7 +51,7 @@ class MysqlServer(SqlServer):
     """A MySQL or MariaDB server.
 
     Each statement commits by itself. Within a transaction at REPEATABLE READ, a connection would
-    never see a new row (T9).
+    never see a new row (B9).
 
     `layout`: Which markers to look for. Writers of the original Rendezvous store them in the rows
     of `compat_table`, together with the data.

@@ -49,7 +49,7 @@ ORDER BY 1 LIMIT 10"""  # noqa: S608 - constants
 
 
 class PostgresServer(SqlServer):
-    """A PostgreSQL server. Each statement commits by itself, so each sees the newest rows (T9)."""
+    """A PostgreSQL server. Each statement commits by itself, so each sees the newest rows (B9)."""
 
     schemes = ("postgresql", "postgres")
     default_port = 5432
@@ -104,7 +104,7 @@ class PostgresServer(SqlServer):
         return found
 
     async def check_copies(self) -> None:
-        """A logical subscription applies transactions without the tables that it copies (T13).
+        """A logical subscription applies transactions without the tables that it copies (B13).
 
         A table that is ready has caught up with the others. So it has the data of each marker that
         was read before this check.

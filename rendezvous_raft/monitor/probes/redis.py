@@ -1,6 +1,6 @@
 """Probes Redis for marker keys.
 
-A writer sets the marker of its branch in the same MULTI/EXEC as the data (T1). A replica applies a
+A writer sets the marker of its branch in the same MULTI/EXEC as the data (B1). A replica applies a
 MULTI/EXEC atomically, so a reader that sees the marker also sees the data (V9). An
 instrumented writer raises a counter after its data instead (`protocol/counters.py`).
 """
@@ -57,7 +57,7 @@ class RedisProbe:
         urls: URLs with `redis://` or `rediss://`, one for each replica that serves reads in the
             region. Never give a load balancer or the primary of another region.
         strict: Whether to refuse a server that may evict markers. Otherwise `check` returns a
-            warning (T3).
+            warning (B3).
         layout: Whether there are writers of the original. Their markers have the same keys, but
             `check` returns a warning.
         prefix: What the keys of markers begin with.
@@ -97,7 +97,7 @@ class RedisProbe:
         """Checks the settings that could lose markers, and warns about an eviction policy.
 
         Raises:
-            ProbeMisconfigured: A server is a Redis Cluster (T4), or it may evict keys and `strict`
+            ProbeMisconfigured: A server is a Redis Cluster (B4), or it may evict keys and `strict`
                 is set. See also `Endpoint.servers`.
             ProbeError: An endpoint does not answer.
         """
@@ -116,7 +116,7 @@ class RedisProbe:
     async def follow(
         self, endpoint: str, service: Service
     ) -> AsyncGenerator[Sequence[BranchId], None]:
-        """Reads the stream of the service in one replica, from its oldest entry (T2).
+        """Reads the stream of the service in one replica, from its oldest entry (B2).
 
         The shims add an entry in the same MULTI/EXEC as the data. Other writers may not.
         """

@@ -1,9 +1,9 @@
 """Probes S3 for data objects that list a branch in their metadata.
 
 The locator of a branch is the key that the branch writes, and its marker object also names this key
-(T20). The probe looks at the data object until that lists the branch. An overwrite keeps the list,
+(B20). The probe looks at the data object until that lists the branch. An overwrite keeps the list,
 so a newer write also makes the older ones visible. Only branches without a locator need their
-markers. If there are many, one list of the markers shows which of them are missing (T22).
+markers. If there are many, one list of the markers shows which of them are missing (B22).
 
 Writers of the original Rendezvous leave the data object without a list. With one of their layouts,
 the object also counts as visible if it has no mark at all, or if it is newer than the marker.
@@ -203,7 +203,7 @@ class S3Probe:
         return BranchId(name if self._layout.is_compat else unquote(name))
 
     async def _find_absent(self, branch_ids: list[BranchId]) -> frozenset[BranchId]:
-        """Returns branches without a marker, as far as one request for a list can tell (T22)."""
+        """Returns branches without a marker, as far as one request for a list can tell (B22)."""
         if len(branch_ids) < LISTED_FROM:
             return frozenset()
         names = sorted((self._marker_key(branch_id), branch_id) for branch_id in branch_ids)

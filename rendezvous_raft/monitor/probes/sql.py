@@ -37,7 +37,7 @@ from rendezvous_raft.types import BranchId, Service
 ANSWER_TIMEOUT_S = 2.0
 """Timeout for connecting and for an answer. Shorter than the monitor's own timeout for a probe."""
 DELETED_AT_ONCE_MAX = 1_000
-"""Rows in one DELETE, so that it holds its locks only briefly and replicas can keep up (T10)."""
+"""Rows in one DELETE, so that it holds its locks only briefly and replicas can keep up (B10)."""
 PAUSE_BETWEEN_DELETES_S = 0.05
 LISTED_AT_ONCE_MAX = 1_000
 FEED_OVERLAP = timedelta(milliseconds=200)
@@ -71,7 +71,7 @@ class SqlServer(ABC):
     """The statements that create the table. Executing them again has no effect."""
     list_unsafe: ClassVar[str]
     """Returns the tables in the schema of the markers that replicas may not have, or may have
-    without the rest of their transaction (T7)."""
+    without the rest of their transaction (B7)."""
     make_safe: ClassVar[str]
     """Turns the table of the markers into one that replicas have with the rest."""
     show_identity: ClassVar[str] = "SELECT 1"
@@ -153,9 +153,9 @@ class SqlProbe:
         urls: The servers that serve reads in the region.
         batch_max: Largest number of branches in one query.
         primary: Whether the primary is in this region. None: unknown, and `check` returns a warning
-            if an endpoint is a primary (T14).
+            if an endpoint is a primary (B14).
         warnings: What `check` returns in any case.
-        check_commit_order: Whether to refuse a replica that reorders commits (T12).
+        check_commit_order: Whether to refuse a replica that reorders commits (B12).
     """
 
     def __init__(
@@ -204,7 +204,7 @@ class SqlProbe:
         """Checks that the table can be used, and that no server is the primary of another region.
 
         Raises:
-            ProbeMisconfigured: The table is not replicated with the data (T7), or a server is a
+            ProbeMisconfigured: The table is not replicated with the data (B7), or a server is a
                 primary and `primary` is False. See also `Endpoint.servers`.
             ProbeError: A server does not answer, or it does not have the table.
         """
@@ -296,7 +296,7 @@ async def create_marker_table(server: SqlServer) -> list[str]:
     """Creates the table on the primary if it does not exist. Replicas receive it.
 
     Returns:
-        The tables of the same schema whose writes must not be connected with a branch (T7).
+        The tables of the same schema whose writes must not be connected with a branch (B7).
 
     Raises:
         ProbeError: The server does not answer, or a table of this name has other columns.

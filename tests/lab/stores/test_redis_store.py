@@ -65,7 +65,7 @@ async def test_a_post_is_there_at_once_and_in_the_replica_later(pair: RedisStore
 
 
 async def test_post_and_marker_are_written_as_one(pair: RedisStore) -> None:
-    """T1."""
+    """B1."""
     for number in range(3):
         await pair.write(f"p{number}", b"x", f"branch-{number}")
     async with aclosing(connect(pair.server("eu").port)) as primary:
@@ -212,7 +212,7 @@ async def wait_for_report(feed: AsyncGenerator[Sequence[BranchId], None], name: 
 
 
 async def test_the_feed_of_a_replica_reports_what_its_readers_see(pair: RedisStore) -> None:
-    """T2, V9: the writes before the start, and new ones, also after the stream was trimmed."""
+    """B2, V9: the writes before the start, and new ones, also after the stream was trimmed."""
     probe = RedisProbe([pair.server("us").url + "?protocol=3"])
     async with aclosing(connect(pair.server("eu").port)) as primary:
         await pair.write("p0", b"0", "branch-0")
@@ -230,7 +230,7 @@ async def test_the_feed_of_a_replica_reports_what_its_readers_see(pair: RedisSto
 
 
 async def test_the_documented_permissions_are_enough(pair: RedisStore) -> None:
-    """T6: those of deploy/README.md."""
+    """B6: those of deploy/README.md."""
     server = pair.server("eu")
     async with aclosing(connect(server.port)) as client:
         commands = ["+mget", "+xread", "+scan", "+info"]
@@ -305,7 +305,7 @@ async def test_no_branch_stays_open_when_the_feed_fails(
 
 
 async def test_a_server_that_evicts_markers_is_warned_of_or_refused(tmp_path: Path) -> None:
-    """T3."""
+    """B3."""
     server = RedisServer(tmp_path, options=("--maxmemory-policy", "allkeys-lru"))
     async with asyncio.timeout(SECONDS):
         await server.start()
@@ -322,7 +322,7 @@ async def test_a_server_that_evicts_markers_is_warned_of_or_refused(tmp_path: Pa
 
 
 async def test_a_cluster_is_refused(tmp_path: Path) -> None:
-    """T4."""
+    """B4."""
     (bus,) = free_ports(1)  # by default it is 10,000 above the other, which may be too high
     options = ("--cluster-enabled", "yes", "--cluster-port", str(bus))
     server = RedisServer(tmp_path, options=options)
