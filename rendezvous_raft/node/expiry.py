@@ -54,33 +54,39 @@ class Expiry:
         self._clock = clock
         self._ids = ids
         self._waits = waits
+        self._step = STEP_REQUESTS
+        """Requests in the next command. A run that leaves work behind passes this size on."""
 
     async def run_once(self, deadline_s: float) -> None:
-        """Drops what is due. Raises the errors of `Replicator.propose`."""
+        """Drops what is due, and leaves the rest to the next run once the deadline has passed.
+
+        Raises the errors of `Replicator.propose`.
+        """
         self._limits = self._replicator.status().limits_in_force(self._own_limits)
         await self._expire(deadline_s)
         while command := self._eviction(self._replicator.machine.state):
-            if not await self._leaves_more(command, deadline_s):
+            if not await self._leaves_more(command) or self._clock.monotonic_s() >= deadline_s:
                 break
 
     async def _expire(self, deadline_s: float) -> None:
-        now_s, pacer, count = self._clock.monotonic_s, Pacer(), STEP_REQUESTS
+        now_s, pacer = self._clock.monotonic_s, Pacer()
         small_until_s = now_s() + SMALL_STEPS_S
-        while command := self._expiry(self._replicator.machine.state, count):
+        while command := self._expiry(self._replicator.machine.state, self._step):
             proposed_s = now_s()
-            if not await self._leaves_more(command, deadline_s):
-                return
-            if self._is_urgent(self._replicator.machine.state):
-                continue
-            commit_s = now_s() - proposed_s
-            await pacer.pause()
+            if not await self._leaves_more(command):
+                break
             if now_s() >= small_until_s:
-                if now_s() + commit_s + SMALL_STEPS_S >= deadline_s:
-                    return  # another command might time out, so the next run continues
-                count = max(STEP_REQUESTS, round(commit_s * REQUESTS_PER_S))
+                self._step = max(STEP_REQUESTS, round((now_s() - proposed_s) * REQUESTS_PER_S))
+            if now_s() >= deadline_s:
+                return
+            if not self._is_urgent(self._replicator.machine.state):
+                await pacer.pause()
+        self._step = STEP_REQUESTS
 
-    async def _leaves_more(self, command: Command, deadline_s: float) -> bool:
+    async def _leaves_more(self, command: Command) -> bool:
         """Commits a command, and returns whether it has left work for another one."""
+        # The last command of a run gets as much time as a pulse, or it would count as a failure.
+        deadline_s = self._clock.monotonic_s() + 2 * self._limits.pulse_interval_ms / 1000
         applied = await self._replicator.propose(command, deadline_s=deadline_s)
         return isinstance(applied.result, RequestsExpired) and applied.result.more
 

@@ -172,3 +172,26 @@ async def test_expiry_takes_small_steps_unless_they_cannot_keep_up(
     await bench.pulses(1)
     assert not state.requests
     assert max(one.requests_max for one in bench.engine.proposed_of(ExpireRequests)) == largest
+
+
+@pytest.mark.parametrize("commit_s", [0.4, 0.7, 1.2, 1.9])
+async def test_slow_commits_get_full_steps_and_no_timeout(bench, monkeypatch, commit_s):
+    # semantics: L2
+    for number in range(2_100):
+        bench.opened(branch(f"b{number}", monitored=False), request_id=f"r{number}")
+    await bench.pulses(1)
+    state, propose = bench.engine.machine.state, bench.engine.propose
+    state.time_ms += bench.limits.open_ttl_ms
+    spare_s = []
+
+    async def propose_slowly(command, *, deadline_s):
+        await advance(commit_s)
+        spare_s.append(deadline_s - bench.clock.monotonic_s())
+        return await propose(command, deadline_s=deadline_s)
+
+    monkeypatch.setattr(bench.engine, "propose", propose_slowly)
+    await bench.pulses(3)
+    assert not state.requests
+    steps = [one.requests_max for one in bench.engine.proposed_of(ExpireRequests)]
+    assert steps == [100, 1_000, 1_000]
+    assert min(spare_s) > 0
