@@ -432,3 +432,18 @@ def test_another_history_gets_a_vote_only_after_a_long_time_without_a_leader(
     assert not gets_vote()
     bench.clock.advance(0.2 * patience_s)
     assert gets_vote()
+
+
+@pytest.mark.parametrize("terms_ahead", [1, 2])
+def test_the_longer_log_wins_against_a_later_term(terms_ahead: int) -> None:
+    bench = RaftBench("a", "b", "c")
+    bench.elect("a")
+    bench.cut("c")
+    bench.propose("a", b"x")
+    bench.settle()
+    for _ in range(terms_ahead):
+        bench["c"].raft.campaign()
+    bench.cut("a")
+    bench.heal_between("b", "c")
+    bench.live(10.0)
+    assert bench.leaders() == ["b"]

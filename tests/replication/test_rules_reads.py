@@ -370,3 +370,13 @@ def test_a_read_covers_what_was_announced_on_an_earlier_connection():
     bench["a"].raft.request_read(1)
     bench.settle()
     assert bench["a"].reads == {1: bench["b"].raft.commit_index}
+
+
+def test_the_only_voter_gives_a_non_voter_its_read_index():
+    bench = cluster("a")
+    add(bench, "b", Standing.NON_VOTER)
+    bench.begin_anew("b", 2)
+    bench.live(1.0)
+    assert bench["b"].raft.request_read(1)
+    bench.settle()
+    assert bench["b"].reads == {1: bench["a"].raft.commit_index}
