@@ -48,21 +48,26 @@ class Trouble(enum.Enum):
     WORST_IS_DEAF = enum.auto()
 
 
+def between_regions(nodes: int, rtt_s: float) -> Profile:
+    """Returns a cluster without random faults, whose members are up to `rtt_s` apart."""
+    return Profile(
+        nodes=nodes,
+        timers=RaftTimers.wan(rtt_s),
+        delay_s=0.0001,
+        jitter_s=rtt_s / 100,
+        rtt_max_s=rtt_s,
+        disk=DiskSpeed(0.001, 0.2),
+        segment_bytes=256 * 1024,
+    )
+
+
 class Failover(World):
     """One failover. The seed decides the distances, the moment, and whether the leader freezes."""
 
     def __init__(self, seed: int, *, nodes: int = 3, trouble: Trouble = Trouble.NONE) -> None:
         self._rng = rng = random.Random(seed)  # noqa: S311 (not for secrets)
         self._rtt_s = rtt_s = rng.choice((0.06, 0.16, 0.3))
-        profile = Profile(
-            nodes=nodes,
-            timers=RaftTimers.wan(rtt_s),
-            delay_s=0.0001,
-            jitter_s=rtt_s / 100,
-            rtt_max_s=rtt_s,
-            disk=DiskSpeed(0.001, 0.2),
-            segment_bytes=256 * 1024,
-        )
+        profile = between_regions(nodes, rtt_s)
         super().__init__(seed, profile=profile)
         self._trouble = trouble
         self._freezes = rng.random() < 0.5

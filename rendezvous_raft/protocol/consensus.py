@@ -351,14 +351,15 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
     async def transfer_leadership(self, target: NodeName | None, *, deadline_s: float) -> NodeName:
         """Hands the leadership to `target`, or to the most up-to-date follower; returns its name.
 
-        Blocks until the new leader is elected. Proposals wait in the meantime.
+        Blocks until the new leader is elected. Proposals continue while the follower catches up,
+        and then wait for at most an election timeout and the election.
 
         Raises:
             Unavailable: this node is not the leader, another transfer is in progress, or no
-            follower
-                is connected and up to date. This call did not change the leader.
+                follower is connected and up to date. This call did not change the leader.
             OutcomeUnknown: the follower was asked to take over, but does not lead yet. It still
-            may. InvalidArgument: `target` is not a member, or has no vote.
+                may.
+            InvalidArgument: `target` is not a member, or has no vote.
         """
         ...
 

@@ -12,6 +12,7 @@ from chaos.simulation.disk import DiskSpeed
 from chaos.simulation.failovers import IN_TIME, Failover, Trouble
 from chaos.simulation.judge import Judge
 from chaos.simulation.profile import Profile
+from chaos.simulation.transfers import WRITES_RESUME, Successor, Transfer
 from chaos.simulation.world import World
 from rendezvous_raft.core.commands import WRITERS_VERSION, Barrier
 from rendezvous_raft.protocol.limits import RaftTimers
@@ -151,6 +152,17 @@ def test_a_failover_takes_one_term_and_a_bounded_time(nodes, trouble, seeds):
         report = Failover(seed, nodes=nodes, trouble=trouble).run()
         assert not report.violations, f"seed {seed}"
         assert report.tallies[IN_TIME].meaningful
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("successor", Successor)
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 20), marks=pytest.mark.long)])
+def test_a_transfer_pauses_writes_and_reads_for_a_bounded_time(nodes, successor, seeds):
+    for seed in seeds:
+        report = Transfer(seed, nodes=nodes, successor=successor).run()
+        assert not report.violations, f"seed {seed}"
+        assert report.tallies[WRITES_RESUME].meaningful
 
 
 @pytest.mark.slow
