@@ -20,7 +20,7 @@ unset PYTHONDONTWRITEBYTECODE
 find_python() {
   local candidate modules="$*"
   local check="import ${modules// /, }, sys; sys.exit(sys.version_info < (3, 11))"
-  for candidate in "${PYTHON:-python3}" python3.11 python3.12 python3.13 python3.14; do
+  for candidate in "${PYTHON:-python3}" python3.11 python3.12 python3.13 python3.14 python3.15; do
     if "$candidate" -c "$check" 2>/dev/null; then printf '%s\n' "$candidate" && return; fi
   done
   return 1

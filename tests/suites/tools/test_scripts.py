@@ -16,6 +16,7 @@ import yaml
 from rendezvous_raft.lab.commands.demo import demo
 
 ROOT = Path(__file__).parents[3]
+SUPPORTED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 TOOLS = ("bash", "cat", "cksum", "dirname", "head", "sed")
 """The programs that the scripts use before they have a Python."""
 
@@ -65,6 +66,13 @@ def test_a_missing_python_is_named(checkout: Path) -> None:
     done = run(checkout, "bash", "scripts/demo")
     assert done.returncode == 1
     assert "found no Python 3.11 or newer" in done.stderr
+
+
+@pytest.mark.parametrize("version", SUPPORTED)
+def test_each_supported_python_is_found_by_its_name(checkout: Path, version: str) -> None:
+    (checkout / "bin" / f"python{version}").symlink_to(shutil.which("true"))
+    done = run(checkout, "bash", "-c", ". scripts/_environment.sh && find_python venv")
+    assert done.stdout == f"python{version}\n"
 
 
 def test_a_python_that_cannot_install_packages_is_named(checkout: Path) -> None:
@@ -157,6 +165,5 @@ def test_each_program_that_cannot_be_installed_gets_one_line(checkout: Path) -> 
 def test_the_workflow_is_valid_and_has_every_supported_python() -> None:
     workflow = ROOT / ".github" / "workflows" / "ci.yml"
     subprocess.run(["actionlint", workflow], check=True)
-    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
     jobs = yaml.safe_load(workflow.read_text())["jobs"].values()
-    assert [job["strategy"]["matrix"]["python"] for job in jobs] == [supported, supported]
+    assert [job["strategy"]["matrix"]["python"] for job in jobs] == [SUPPORTED, SUPPORTED]
