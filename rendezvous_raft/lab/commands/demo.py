@@ -34,6 +34,8 @@ from rendezvous_raft.system.installation import install_command, installed_versi
 
 P99_PER_MEDIAN = 2.5
 """Default of --lag-p99-ms for the embedded store, as a multiple of the median."""
+DEFAULT_RATE_PER_S = 100.0
+"""Two slow cores must carry the three nodes, the datastore, the monitors and the load."""
 DEFAULT_PLOT = Path("rendezvous-demo.png")
 
 
@@ -79,7 +81,7 @@ DEMO_EPILOG = examples(
 
 @click.command(help=HELP, epilog=DEMO_EPILOG)
 @region_options
-@load_options(rate=200.0, runs=2)
+@load_options(rate=DEFAULT_RATE_PER_S, runs=2)
 @click.option(
     "--datastore",
     type=click.Choice(DATASTORES),
@@ -162,6 +164,7 @@ def demo(
     _publish(session, report, json_path=json_path, plot_path=plot_path)
     for problem in report.problems:
         click.echo(f"failed: {problem}", err=True)
+    session.note(_conclusion(report))
     if report.problems:
         ctx.exit(ExitCode.FAILED)
 
@@ -194,6 +197,21 @@ def _publish(
         return
     plot_demo(report, plot_path)
     session.note(f"Plot: {plot_path}")
+
+
+def _conclusion(report: DemoReport) -> str:
+    """Returns the result in one sentence."""
+    first = report.without_rendezvous.summary
+    text = f"{first.inconsistent:,} of {first.posts:,} reads were stale without Rendezvous"
+    if report.with_rendezvous is not None:
+        second = report.with_rendezvous.summary
+        text += f", and {second.inconsistent:,} of {second.posts:,} with it"
+    if failover := report.failover:
+        text += (
+            f"; the cluster replaced its killed leader in {failover.failover_ms:,.0f} ms"
+            f" and lost {len(failover.lost_writes):,} of {failover.checked_writes:,} writes"
+        )
+    return f"{'The demo failed for the reasons above' if report.problems else 'Result'}: {text}."
 
 
 def comparison_table(report: DemoReport) -> Table:

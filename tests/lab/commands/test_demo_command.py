@@ -103,8 +103,21 @@ def test_defaults_are_the_documented_ones(invoke: Invoke, asked: list[DemoSettin
     (settings,) = asked
     assert settings.regions == ("eu", "us", "ap")
     assert settings.latencies.as_table() == {"eu-us": 80, "ap-eu": 160, "ap-us": 140}
-    assert (settings.posts, settings.rate_per_s, settings.datastore) == (1000, 200, "embedded")
+    assert (settings.posts, settings.rate_per_s, settings.datastore) == (1000, 100, "embedded")
     assert (settings.lag_median_ms, settings.lag_p99_ms) == (200, 500)
+
+
+@pytest.mark.parametrize(
+    ("flags", "ending"),
+    [("", ", and 0 of 4 with it."), ("-o json", ", and 0 of 4 with it."), ("--no-rendezvous", ".")],
+)
+def test_the_demo_ends_with_its_result_in_one_sentence(
+    invoke: Invoke, asked: list[DemoSettings], flags: str, ending: str
+) -> None:
+    outcome = invoke(f"demo {flags}")
+    sentence = f"Result: 4 of 4 reads were stale without Rendezvous{ending}"
+    assert outcome.stderr.splitlines()[-1] == sentence
+    assert "Result" not in outcome.stdout, "programs read the columns and the JSON"
 
 
 def test_the_leader_is_killed_unless_a_flag_spares_it(
@@ -170,6 +183,7 @@ def test_time_outs_fail_the_demo(
     outcome = invoke("demo")
     assert outcome.exit_code == ExitCode.FAILED
     assert "failed: with Rendezvous: 4 waits timed out" in outcome.stderr
+    assert outcome.stderr.splitlines()[-1].startswith("The demo failed")
 
 
 def test_a_busy_machine_is_named_beside_the_result(

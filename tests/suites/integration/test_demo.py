@@ -92,6 +92,7 @@ def test_inconsistent_without_and_consistent_with(tmp_path: Path, datastore: str
     assert failover["checked_writes"] == POSTS + POSTS // 4  # with the warm-up
     assert (failover["lost_writes"], failover["stale_reads"]) == ([], 0)
     assert f"kill of the leader\t-\t{failover['failover_ms']:.0f} ms" in done.stdout
+    assert done.stderr.endswith(f"{failover['failover_ms']:,.0f} ms and lost 0 of 50 writes.\n")
     assert (tmp_path / "rendezvous-demo.png").read_bytes().startswith(b"\x89PNG")
 
 
