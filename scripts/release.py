@@ -23,6 +23,7 @@ EXTRAS = "server,cli,monitor,redis,postgres,mysql,mongodb,aws"
 PYTHON = sys.executable
 TESTS = (
     ".ci/run",
+    "scripts/try_readme",
     "scripts/test --slow tests/suites/applications/previous_release.py --session-timeout 7200",
     "scripts/test --slow -m long --session-timeout 28800",
     "scripts/chaos --scenario drill",

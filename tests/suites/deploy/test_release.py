@@ -67,7 +67,7 @@ def test_a_version_without_a_date_is_not_released(checkout: Path) -> None:
         check_checkout(checkout)
 
 
-STAGES = (".ci/run", "scripts/test", "scripts/chaos", "scripts/hosts")
+STAGES = (".ci/run", "scripts/try_readme", "scripts/test", "scripts/chaos", "scripts/hosts")
 
 
 @pytest.mark.parametrize("failing", [*STAGES, None])
