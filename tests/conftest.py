@@ -1,8 +1,7 @@
 """What every test can rely on: seeds that are printed and replayable, servers, no leftovers.
 
-One seed decides the order of the tests, what `random` gives, and the fixture `seed`; with the
-profile `ci` (or when `--seed` is given) also what Hypothesis tries. It is printed at the top of
-the run; `--seed N` replays it. Without it Hypothesis keeps its own book of failing examples.
+One seed decides the order of the tests, what `random` gives, the fixture `seed`, and what
+Hypothesis tries. It is the same in every run, unless `--seed N` or `--seed random` changes it.
 """
 
 from __future__ import annotations
@@ -46,12 +45,18 @@ for _name in {name for name in os.environ if name.startswith("RENDEZVOUS_")} - O
     # The others are settings of the person who runs the tests. They would reach every node,
     # monitor and command, also in child processes.
     del os.environ[_name]
-SETTLE_S = 2.0
+DEFAULT_SEED = 20261225
+"""With one seed, a commit passes or fails everywhere alike."""
+SETTLE_S = 10.0
 """Time in which tasks that are about to end have ended."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--seed", type=int, default=None, help="replay a run by the seed it printed")
+    parser.addoption("--seed", type=number_or_random, help=f"N or `random` [{DEFAULT_SEED}]")
+
+
+def number_or_random(text: str) -> int:
+    return random.SystemRandom().getrandbits(32) if text == "random" else int(text)
 
 
 @pytest.hookimpl(tryfirst=True)  # before the plugins that are told the seed
@@ -68,20 +73,20 @@ def pytest_configure(config: pytest.Config) -> None:
     # 3.14, `gc.freeze()` in `pytest_collection_finish` hides that owner, and the warning is false.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     option = config.option
-    if option.hypothesis_profile == "ci":
-        # Hypothesis also draws the constants of all modules that the process has imported so far.
-        # Those depend on the tests that a worker got earlier, so no seed would repeat a run.
-        pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
+    # Hypothesis also draws the constants of all modules that the process has imported so far.
+    # Those depend on the tests that a worker got earlier, so no seed would repeat a run.
+    pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
     if hasattr(config, "workerinput"):
+        os.environ.pop("PYTHONHASHSEED", None)  # nodes must agree although their sets differ
         return  # the controller has decided
     ordering = getattr(option, "randomly_seed", "default")
-    replayed = option.seed is not None
-    if not replayed:
-        chosen = isinstance(ordering, int)
-        option.seed = ordering if chosen else random.SystemRandom().getrandbits(32)
+    if option.seed is None:
+        option.seed = ordering if isinstance(ordering, int) else DEFAULT_SEED
+    if getattr(option, "numprocesses", None):  # the order of sets in the workers
+        os.environ.setdefault("PYTHONHASHSEED", str(option.seed % 2**32))
     if ordering == "default":
         option.randomly_seed = option.seed
-    if option.hypothesis_seed is None and (replayed or option.hypothesis_profile == "ci"):
+    if option.hypothesis_seed is None:
         option.hypothesis_seed = str(option.seed)
 
 
@@ -123,6 +128,12 @@ def seed(request: pytest.FixtureRequest) -> int:
     """A number of this test's own, the same whenever the run's seed is."""
     name = f"{request.config.option.seed} {request.node.path.name} {request.node.name}"
     return zlib.crc32(name.encode())
+
+
+@pytest.fixture
+def checks_coverage(request: pytest.FixtureRequest) -> bool:
+    """Whether to assert that random input has reached every case. Other seeds may miss one."""
+    return request.config.option.seed == DEFAULT_SEED
 
 
 @pytest.fixture

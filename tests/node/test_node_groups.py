@@ -116,7 +116,7 @@ async def test_an_overflow_in_a_group_ends_only_who_is_too_slow() -> None:
 
 @pytest.mark.parametrize("_round", range(5))
 async def test_together_they_have_all_of_it_at_all_times(
-    bench: NodeBench, seed: int, _round: int
+    bench: NodeBench, seed: int, _round: int, checks_coverage: bool
 ) -> None:
     """Joins, leaves, registrations and closes in any order: nothing open is without a monitor."""
     # semantics: U2, U5, U5.1
@@ -143,4 +143,5 @@ async def test_together_they_have_all_of_it_at_all_times(
         if monitors:
             assert await read_all(monitors) == still_open
             checked += 1
-    assert checked > 20
+    if checks_coverage:
+        assert checked > 20

@@ -66,7 +66,9 @@ class Story:
 
 
 @pytest.mark.parametrize("walk", range(6))
-async def test_nothing_open_is_without_a_watcher(cluster: Cluster, seed: int, walk: int) -> None:
+async def test_nothing_open_is_without_a_watcher(
+    cluster: Cluster, seed: int, walk: int, checks_coverage: bool
+) -> None:
     """Whatever happens: once it is over, all that is open is watched, by its owner at least."""
     # semantics: U2, U4, U5, U5.1
     story = Story(cluster, random.Random(f"{seed} {walk}"))
@@ -86,5 +88,6 @@ async def test_nothing_open_is_without_a_watcher(cluster: Cluster, seed: int, wa
             checked += 1
         else:
             assert cluster.members() == []
-    assert checked > 1
-    assert min(story.seen.values()) > 3
+    if checks_coverage:
+        assert checked > 1
+        assert min(story.seen.values()) > 3

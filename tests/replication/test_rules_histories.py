@@ -146,11 +146,11 @@ def test_what_is_committed_stays_and_all_agree(number: int, seed: int) -> None:
     assert history.done["deliver"] > STEPS / 5
 
 
-def test_the_histories_are_eventful(seed: int) -> None:
+def test_the_histories_are_eventful() -> None:
     """A history in which nothing happens would prove nothing."""
     proposed = committed = terms = 0
-    for number in range(16):
-        history = History(seed + number, members=3)
+    for seed in range(16):
+        history = History(seed, members=3)
         for _ in range(STEPS):
             history.step()
         proposed += history.proposed

@@ -72,12 +72,15 @@ async def test_nothing_acknowledged_is_lost_at_any_crash_point(lagging: bool, se
     assert judge.cuts > 0
 
 
-async def test_every_call_of_a_recovery_is_a_crash_point_too(seed: int) -> None:
+async def test_every_call_of_a_recovery_is_a_crash_point_too(
+    seed: int, checks_coverage: bool
+) -> None:
     _, calls = await record((), lagging=False)
     numbers = seeded_rng(seed).sample(range(len(calls)), 3)
     judge = await judged(numbers, Judge(seed, power_losses=1, every_second=True))
     assert not judge.failures, judge.failures[0]
-    assert judge.second_crashes > 5 * sum(judge.crashes.values())
+    if checks_coverage:
+        assert judge.second_crashes > 5 * sum(judge.crashes.values())
 
 
 @pytest.mark.parametrize("lagging", [False, True])
@@ -101,11 +104,11 @@ async def test_with_a_lag_the_loop_writes_between_the_calls_of_a_sync() -> None:
     assert in_a_round > before
 
 
-async def test_a_disk_that_lies_is_caught(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_disk_that_lies_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """The judge bites: with syncs that do nothing, acknowledged entries are found missing."""
     monkeypatch.setattr(memory_files._Content, "sync", lambda _content: None)
     points, _ = await record(range(100, 115), lagging=False, workload=WORKLOAD[:1])
-    judge = Judge(seed)
+    judge = Judge(1)
     for point in points:
         await judge.judge(point)
         if judge.failures:

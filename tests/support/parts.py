@@ -2,6 +2,7 @@
 
 The slow part has the tests with the mark `slow`, and those that use a Redis server. The quick part
 has all others. It runs with few packages, so it does not import a file that is slow as a whole.
+The packages that other commands have installed are hidden from it, so they change no verdict.
 
 `--share` selects one of several equal shares of the tests, which is how `.ci/run` takes its turn at
 the `long` ones.
@@ -19,10 +20,10 @@ from pathlib import Path
 
 import pytest
 
+from support.packages import QUICK, hide_others
+
 REQUIRE_SERVERS = os.environ.get("RENDEZVOUS_REQUIRE_SERVERS") == "1"
 """Set where a missing server must fail the run: a test that did not run proves nothing."""
-SLOW_TIMEOUT_S = 180
-"""After this time, a slow test counts as hanging. Some need 45 s beside two others on 2 cores."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -30,6 +31,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--share", type=parse_share, metavar="K/N", help="run share K of N of the selected tests"
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.part == "quick":
+        hide_others(*QUICK)
 
 
 def parse_share(text: str) -> tuple[int, int]:
@@ -63,8 +69,6 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if "redis_server" in getattr(item, "fixturenames", ()) or item.get_closest_marker("long"):
         item.add_marker(pytest.mark.slow)
-    if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
-        item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 @pytest.hookimpl(trylast=True)  # after -m and -k

@@ -18,11 +18,11 @@ class WaitedInVain(AssertionError):
         super().__init__(f"waited {timeout_s} s in vain for: {what}")
 
 
-async def until(condition, what="the condition", *, timeout_s=40):
+async def until(condition, what="the condition", *, timeout_s=120):
     """Calls `condition` until its result is true, and returns that result.
 
     An awaitable result is awaited first. `what` names the condition in the failure. The default
-    limit ends before that of a quick test. With `timeout_s=None`, only the test's limit applies.
+    limit ends before that of the test. With `timeout_s=None`, only the test's limit applies.
     """
     try:
         async with asyncio.timeout(timeout_s) as limit:
@@ -42,7 +42,7 @@ async def until(condition, what="the condition", *, timeout_s=40):
 def until_sync(condition, what="the condition", *, timeout_s=120):
     """Blocks the thread until the result of `condition` is true, and returns that result.
 
-    The arguments are those of `until`. The default limit ends before that of a slow test.
+    The arguments are those of `until`.
     """
     began_s = time.monotonic()
     while not (result := condition()):

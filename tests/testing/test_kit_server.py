@@ -328,8 +328,15 @@ def test_a_closed_server_is_unavailable() -> None:
             call()
 
 
+IGNORE_SLOW_CALLBACKS = """
+import logging
+logging.getLogger("asyncio").addFilter(lambda record: not record.msg.startswith("Executing "))
+"""
+
+
 def _output_of(program: str) -> str:
-    command = [sys.executable, "-X", "dev", "-c", program]
+    # In this mode, asyncio also warns of each callback that a busy machine has delayed.
+    command = [sys.executable, "-X", "dev", "-c", IGNORE_SLOW_CALLBACKS + program]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert not done.returncode, done.stderr
     return done.stdout + done.stderr

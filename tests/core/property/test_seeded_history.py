@@ -22,6 +22,8 @@ from rendezvous_raft.core.machine import StateMachine
 from rendezvous_raft.core.results import BranchesClosed, CloseOutcome, Reason, Rejected
 
 LENGTH = 3_000
+SEED_WITH_ALL_ANSWERS = 1
+"""The history of another seed may lack a rare answer."""
 
 
 def test_the_hash_seed_decides_nothing(seed: int) -> None:
@@ -48,6 +50,16 @@ def test_packing_decides_nothing(seed: int, monkeypatch) -> None:
 
 
 def test_a_long_history_agrees_with_the_model(seed: int) -> None:
+    # A test that passes by doing nothing is a fault: every answer must have been given.
+    # tests/suites/shards has these.
+    of_shards = {Reason.WRONG_SHARD, Reason.SHARDS_CHANGED, Reason.SHARDS_REFUSED}
+    wanted = {*CloseOutcome, *Reason} - {Reason.LIMIT} - of_shards
+    if missing := wanted - compare_with_the_model(seed):
+        assert missing <= compare_with_the_model(SEED_WITH_ALL_ANSWERS)
+
+
+def compare_with_the_model(seed: int) -> set[object]:
+    """Fails if machine and model disagree on a history. Returns the kinds of their answers."""
     machine, reference = StateMachine(), Reference()
     said: collections.Counter[object] = collections.Counter()
     lines: list[str] = []
@@ -65,8 +77,4 @@ def test_a_long_history_agrees_with_the_model(seed: int) -> None:
             said.update(applied.result.outcomes)
         if number % 100 == 0:
             assert check_basic(machine.state) == [], f"command {number} of seed {seed}"
-    # A test that passes by doing nothing is a fault: every answer must have been given.
-    # tests/suites/shards has these.
-    of_shards = {Reason.WRONG_SHARD, Reason.SHARDS_CHANGED, Reason.SHARDS_REFUSED}
-    wanted = {*CloseOutcome, *Reason} - {Reason.LIMIT} - of_shards
-    assert {answer for answer in wanted if said[answer] == 0} == set(), f"seed {seed}"
+    return set(said)

@@ -301,7 +301,7 @@ async def test_the_largest_branches_fit_into_a_command(world):
     assert len(world.home.state.requests[request_id].branches) == number + 1
 
 
-async def test_a_damaged_part_never_stops_the_state_machine(world, seed):
+async def test_a_damaged_part_never_stops_the_state_machine(world, seed, checks_coverage):
     shard, home = await world.add("s2"), world.home
     await shard.close((await written(world, shard))[1])
     await world.jump(11 * MINUTE)
@@ -325,4 +325,5 @@ async def test_a_damaged_part_never_stops_the_state_machine(world, seed):
         refusals.add(getattr(result, "detail", ""))
         assert invariants.check_basic(machine.state) == []
         msgpack.packb(list(snapshot.rows(machine.state)))
-    assert {"", "part_damaged"} <= refusals
+    if checks_coverage:
+        assert {"", "part_damaged"} <= refusals

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -83,3 +85,22 @@ def test_patches_are_removed() -> None:
         Forgotten([]).instrument()
         assert library.call is not len
     assert library.call is len
+
+
+def test_the_quick_part_cannot_import_what_another_command_has_installed(request) -> None:
+    assert find_spec("yaml")
+    if request.config.option.part == "quick":
+        assert list(filter(find_spec, ("matplotlib", "django", "boto3"))) == []
+
+
+@pytest.mark.slow
+def test_the_seed_is_that_of_ci_unless_the_caller_asks_for_another() -> None:
+    root = Path(__file__).parents[3]
+
+    def seed_with(*flags: str) -> str:
+        command = [sys.executable, "-m", "pytest", "--collect-only", __file__, *flags]
+        return re.search(r"seed: (\d+)", subprocess.check_output(command, cwd=root, text=True))[1]
+
+    (of_ci,) = re.findall(r"--seed=(\d+)", (root / ".ci" / "run").read_text())
+    assert seed_with() == of_ci != seed_with("--seed", "random")
+    assert seed_with("--seed", "0") == "0"

@@ -375,13 +375,14 @@ def _quiet():
     logging.disable(logging.NOTSET)
 
 
-def test_no_read_precedes_its_data_and_visible_data_is_read():
+def test_no_read_precedes_its_data_and_visible_data_is_read(checks_coverage):
     JUDGED.clear()
     examples = max(50, settings().max_examples // 4)
     search = settings(max_examples=examples, stateful_step_count=30, phases=[Phase.generate])
     run_state_machine_as_test(WithLosses, settings=search)
     kinds = "guarded", "fresh", "repaired", "read", "DeadlineExceeded"
-    assert min(JUDGED[one] for one in kinds) > 0
+    if checks_coverage:
+        assert min(JUDGED[one] for one in kinds) > 0
 
 
 # Planted faults
