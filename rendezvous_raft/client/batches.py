@@ -8,7 +8,7 @@ During an outage the queue grows, and the writers notice nothing. A call that fa
 error returns its branches to the queue. Each shard has a lane of its own in the queue, so that a
 shard which is down delays no other. The lane's window (`protocol/window.py`) limits its calls. So
 an outage of any length costs a few calls per second, the backlog leaves as fast as the cluster
-answers promptly, and only the branches for which the process has no room (`holdings.py`) are lost.
+answers promptly, and only the branches that exceed the queue budget (`queue_budget.py`) are lost.
 
 Callers that wait come first. A branch whose writer waits skips the lane. Within the lane, the
 requests that wait in this process precede new requests, whose readers may wait elsewhere. The
@@ -42,7 +42,7 @@ from rendezvous_raft.client._messages import (
 )
 from rendezvous_raft.client._policy import Retries
 from rendezvous_raft.client.arguments import BranchSpec
-from rendezvous_raft.client.holdings import FULL, WeakSession, room
+from rendezvous_raft.client.queue_budget import FULL, WeakSession, budget
 from rendezvous_raft.context import Session, variables_of
 from rendezvous_raft.errors import Overloaded, RendezvousError, UnknownName
 from rendezvous_raft.protocol.window import Window
@@ -223,7 +223,7 @@ class Batches(ABC, Generic[BranchT]):
 
     def add(self, branch: BranchT, *, is_urgent: bool = False) -> None:
         """Sends a branch with the next batch, or at once if its writer waits for the answer."""
-        if not (is_urgent or room.take(self, branch.size_bytes)):
+        if not (is_urgent or budget.take(self, branch.size_bytes)):
             self._end([branch], Overloaded(FULL), reason="queue_full")
             return
         try:
@@ -267,10 +267,10 @@ class Batches(ABC, Generic[BranchT]):
         error: BaseException | None,
         sent_s: float,
     ) -> bool:
-        """Calls `_Lane.end_call`, frees the room of ended branches, and notes an idle lane."""
+        """Calls `_Lane.end_call`, frees the bytes of ended branches, and notes an idle lane."""
         if is_over := lane.end_call(branches, error, sent_s):
             for branch in branches:
-                room.give_back(self, branch.size_bytes)
+                budget.give_back(self, branch.size_bytes)
         if not (lane.calls or lane.count):
             if lane.window.size < self._calls_max:
                 self._lanes.pop(lane.retries, None)  # the next one starts fully open
@@ -385,7 +385,7 @@ class StreamBatches(Batches[BranchT]):
             if is_urgent or self._due_at == math.inf:
                 background.thread.start()
         except RuntimeError as error:  # The process has reached its limit of threads.
-            room.give_back(self, 0 if is_urgent else branch.size_bytes)
+            budget.give_back(self, 0 if is_urgent else branch.size_bytes)
             self._end([branch], Overloaded(f"not sent: {error}"))
             return
         if is_urgent:

@@ -21,7 +21,7 @@ from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from rendezvous_raft.client import background, evidence
-from rendezvous_raft.client.holdings import FULL, room
+from rendezvous_raft.client.queue_budget import FULL, budget
 from rendezvous_raft.context import Session, entered_session
 from rendezvous_raft.errors import Overloaded, Unavailable
 from rendezvous_raft.protocol.window import Window
@@ -49,12 +49,12 @@ def report(client: object, branches: int, work: Report) -> Future[None]:
     """Runs a report that waits for so many branches, in a thread. Never blocks.
 
     If the report or its pause raises a temporary error, it starts over when the cluster is back.
-    One that finds no room or no thread is counted as a dropped branch.
+    A report that exceeds the queue budget, or gets no thread, is counted as a dropped branch.
     """
     offer_summaries(client)
     size_bytes = REPORT_BYTES + BRANCH_ID_BYTES * branches
     done: Future[None] = Future()
-    if not room.take(report, size_bytes):
+    if not budget.take(report, size_bytes):
         evidence.count_dropped("queue_full", 1)
         done.set_exception(Overloaded(FULL))
         return done
@@ -62,7 +62,7 @@ def report(client: object, branches: int, work: Report) -> Future[None]:
     def forget(ended: Future[None]) -> None:
         if ended.exception() is not None:
             evidence.count_dropped("failed", 1)
-        room.give_back(report, size_bytes)
+        budget.give_back(report, size_bytes)
         background.unreported.pop(ended, None)
 
     background.unreported[done] = client
@@ -99,7 +99,7 @@ class _Reports:
 
     def __init__(self) -> None:
         self._window, self._lock = Window(REPORTING_MAX), threading.RLock()
-        self._waiting: deque[tuple[Report, Future[None]]] = deque()  # `room` limits it
+        self._waiting: deque[tuple[Report, Future[None]]] = deque()  # `budget` limits it
         self._unanswered: dict[Future[None], float] = {}
         """When each report began that takes a place in the window. Its first answer frees that."""
         self._first_pause_s: WeakKeyDictionary[Future[None], float] = WeakKeyDictionary()
@@ -118,7 +118,7 @@ class _Reports:
                     return
                 if self._workers >= REPORTING_MAX:
                     return
-                if self._workers and not room.take(self, THREAD_BYTES):  # one always runs
+                if self._workers and not budget.take(self, THREAD_BYTES):  # one always runs
                     return
                 work, done = self._waiting.popleft()
                 self._unanswered[done] = now_s
@@ -166,7 +166,7 @@ class _Reports:
             self._unanswered.pop(done, None)
             self._workers -= 1
             if self._workers:
-                room.give_back(self, THREAD_BYTES)
+                budget.give_back(self, THREAD_BYTES)
 
     def _put_back(self, client: object, work: Report, done: Future[None]) -> None:
         with self._lock, suppress(RuntimeError):  # no thread can start, so the next report resumes

@@ -167,7 +167,8 @@ class _Progress:
         self.owner: Callable[[], Any] | None = None
         """A weak reference to the hook that owns its HTTP request. See `propagation/nesting.py`."""
         self.weak_sessions: dict[str | None, Any] | None = None
-        """What stands for each zone in the queues of the background. See `client/holdings.py`."""
+        """What stands for each zone in the queues of the background. See
+        `client/queue_budget.py`."""
 
 
 class Session:

@@ -29,6 +29,7 @@ _PLACES = {
     "cli.demo": "lab.commands.demo",
     "cli.trials": "lab.commands.trials",
     "client._ids": "protocol.ids",
+    "client.holdings": "client.queue_budget",
     "config": "settings.addresses settings.loader settings.node",
     "devcluster.dev_store": "devcluster.store",
     "devcluster.store_process": "lab.stores.process",

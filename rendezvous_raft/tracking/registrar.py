@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 from rendezvous_raft.client import AsyncClient, Client, background, reports
 from rendezvous_raft.client.arguments import BranchSpec, CloseSpec
 from rendezvous_raft.client.batches import StreamBatches, ThreadBatches
-from rendezvous_raft.client.holdings import WeakSession
+from rendezvous_raft.client.queue_budget import WeakSession
 from rendezvous_raft.client.transport import has_green_threads
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError, UnknownName

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextvars import Context
 
 from rendezvous_raft.client.evidence import count_dropped
-from rendezvous_raft.client.holdings import FULL, room
+from rendezvous_raft.client.queue_budget import FULL, budget
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved, run_now
@@ -61,12 +61,12 @@ class Retries:
         The function may stay for an hour. It must not refer to a session, an error or a connection.
         """
         server, loop = place
-        if not room.take(place, RETRY_BYTES):
+        if not budget.take(place, RETRY_BYTES):
             _report_loss(server, branch_id, FULL)
             return
         with self._lock:
             has_worker = place in self._queues
-            queue = self._queues.setdefault(place, deque())  # `room` limits it
+            queue = self._queues.setdefault(place, deque())  # `budget` limits it
             queue.append((branch_id, clock.monotonic() + RETRY_S, retry))
         if has_worker:
             return
@@ -77,7 +77,7 @@ class Retries:
             with self._lock:
                 if self._queues.get(place) is queue:
                     del self._queues[place]
-                    room.give_back(place, RETRY_BYTES * len(queue))
+                    budget.give_back(place, RETRY_BYTES * len(queue))
                     count_dropped("marker", len(queue))
                     for lost_id, _, _ in queue:
                         _log.error(MARKER_LOST, lost_id, "its event loop or thread has ended")
@@ -116,7 +116,7 @@ class Retries:
                 _report_loss(place[0], branch_id, error)
             with self._lock:
                 queue.popleft()
-                room.give_back(place, RETRY_BYTES)
+                budget.give_back(place, RETRY_BYTES)
                 if not queue:
                     del self._queues[place]
                     return

@@ -16,7 +16,7 @@ from support.waiting import until
 from twins import close
 
 from rendezvous_raft._proto.rendezvous.v1 import types_pb2 as types
-from rendezvous_raft.client import Client, background, batches, evidence, holdings, reports
+from rendezvous_raft.client import Client, background, batches, evidence, queue_budget, reports
 from rendezvous_raft.context import current_session
 from rendezvous_raft.errors import NoLeader, Overloaded, ProposalTimeout
 from rendezvous_raft.protocol import window
@@ -106,8 +106,8 @@ async def test_withdrawals_outlast_an_outage(node, client):
 
 
 async def test_a_full_queue_counts_what_it_drops(node, client, monkeypatch):
-    monkeypatch.setattr(holdings, "BYTES_MAX", 10**12)  # dwarfs what other tests have left
-    monkeypatch.setattr(registrar, "RECORD_BYTES", holdings.BYTES_MAX // 5)
+    monkeypatch.setattr(queue_budget, "BYTES_MAX", 10**12)  # dwarfs what other tests have left
+    monkeypatch.setattr(registrar, "RECORD_BYTES", queue_budget.BYTES_MAX // 5)
     outage, before = Outage(node), evidence.dropped_branches().get("queue_full", 0)
     write(client, 7)
     await outage.lasts(10)
@@ -156,12 +156,12 @@ def lane_of(client):
 
 
 @pytest.fixture
-def room(monkeypatch):
+def budget(monkeypatch):
     """Counts only the memory that the queues take in this test."""
-    room = holdings.Room()
+    budget = queue_budget.QueueBudget()
     for module in (batches, reports):
-        monkeypatch.setattr(module, "room", room)
-    return room
+        monkeypatch.setattr(module, "budget", budget)
+    return budget
 
 
 async def pause_lane(node, client, monkeypatch):
@@ -180,7 +180,7 @@ async def pause_lane(node, client, monkeypatch):
 
 
 @pytest.mark.parametrize("refused", ["register_branch", "close_branches"])
-async def test_a_queue_keeps_nothing_of_a_request(node, client, room, refused):
+async def test_a_queue_keeps_nothing_of_a_request(node, client, budget, refused):
     outage, alive = Outage(node, lambda field, _: field == refused), weakref.WeakSet()
     tracker = WriteTracker(client, "posts", regions=["eu"])
 
@@ -196,7 +196,7 @@ async def test_a_queue_keeps_nothing_of_a_request(node, client, room, refused):
     await until(lambda: gc.collect() >= 0 and not alive)
     await outage.end(client)
     assert sorted(outage.taken) == ["close_branches"] * 5 + ["register_branch"] * 5
-    assert room.taken_bytes == 0
+    assert budget.taken_bytes == 0
 
 
 async def test_a_request_learns_of_a_registration_whose_zone_has_ended(node, client, monkeypatch):
@@ -213,7 +213,7 @@ async def test_a_request_learns_of_a_registration_whose_zone_has_ended(node, cli
 
 async def test_a_record_takes_no_more_memory_than_room(node, client, monkeypatch):
     outage, lane = await pause_lane(node, client, monkeypatch)
-    before = holdings.room.taken_bytes
+    before = queue_budget.budget.taken_bytes
     tracemalloc.start()
     try:
         write(client, 350)
@@ -222,17 +222,17 @@ async def test_a_record_takes_no_more_memory_than_room(node, client, monkeypatch
         traced_bytes = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    taken_bytes = holdings.room.taken_bytes - before
+    taken_bytes = queue_budget.budget.taken_bytes - before
     lane.probe_at(0.0)
     await outage.end(client)
     assert traced_bytes < taken_bytes
 
 
 def test_all_queues_share_one_limit_and_none_takes_it_all():
-    room = holdings.Room()
-    counts = [sum(room.take(queue, 10_000) for _ in range(4_000)) for queue in "abc"]
+    budget = queue_budget.QueueBudget()
+    counts = [sum(budget.take(queue, 10_000) for _ in range(4_000)) for queue in "abc"]
     assert all(counts)
-    assert sum(counts) * 10_000 == room.taken_bytes <= holdings.BYTES_MAX < 32_000_000
+    assert sum(counts) * 10_000 == budget.taken_bytes <= queue_budget.BYTES_MAX < 32_000_000
 
 
 async def test_a_backlog_follows_its_answers(node, client, monkeypatch):
@@ -296,13 +296,13 @@ async def test_callers_that_wait_come_before_the_backlog(node, client, monkeypat
     assert outage.requests == ["confirmed", "reading", "recent", "first"]
 
 
-async def test_reports_wait_for_the_end_of_an_outage_without_threads(client, room, monkeypatch):
-    monkeypatch.setattr(reports, "THREAD_BYTES", holdings.BYTES_MAX // 10)
+async def test_reports_wait_for_the_end_of_an_outage_without_threads(client, budget, monkeypatch):
+    monkeypatch.setattr(reports, "THREAD_BYTES", queue_budget.BYTES_MAX // 10)
     is_back, further_threads = False, []
 
     def work(_pause):
         if not is_back:
-            further_threads.append(room.taken_bytes // reports.THREAD_BYTES)
+            further_threads.append(budget.taken_bytes // reports.THREAD_BYTES)
             raise NoLeader("not now")
 
     ends = [reports.report(client, 0, work)]
@@ -312,11 +312,11 @@ async def test_reports_wait_for_the_end_of_an_outage_without_threads(client, roo
     is_back = True
     await asyncio.gather(*map(asyncio.wrap_future, ends))
     assert set(further_threads) == {0}
-    await until(lambda: room.taken_bytes == 0)
+    await until(lambda: budget.taken_bytes == 0)
 
 
 async def test_reports_without_room_for_threads_take_turns(client, monkeypatch):
-    monkeypatch.setattr(reports, "THREAD_BYTES", holdings.BYTES_MAX)
+    monkeypatch.setattr(reports, "THREAD_BYTES", queue_budget.BYTES_MAX)
     running, overlaps = threading.Lock(), []
 
     def wait_for_the_other(pause):
@@ -333,7 +333,7 @@ async def test_reports_without_room_for_threads_take_turns(client, monkeypatch):
 
 
 def test_a_report_without_room_is_counted(monkeypatch):
-    monkeypatch.setattr(holdings, "BYTES_MAX", 0)
+    monkeypatch.setattr(queue_budget, "BYTES_MAX", 0)
     before = evidence.dropped_branches().get("queue_full", 0)
     assert isinstance(reports.report(None, 0, bool).exception(0), Overloaded)
     assert evidence.dropped_branches()["queue_full"] == before + 1

@@ -25,7 +25,7 @@ from rendezvous_raft.client import (
     _pipeline,
     background,
     batches,
-    holdings,
+    queue_budget,
 )
 from rendezvous_raft.context import RendezvousContext, Session, current_session, use_context
 from rendezvous_raft.errors import Draining, InvalidArgument
@@ -274,8 +274,8 @@ async def test_a_backlog_leaves_in_full_calls_and_requests_take_turns(node, clie
 async def test_a_full_queue_refuses_writes_and_keeps_them_in_the_context(
     node, client, monkeypatch, caplog
 ):
-    monkeypatch.setattr(holdings, "BYTES_MAX", 10**12)  # dwarfs what other tests have left
-    monkeypatch.setattr(registrar, "RECORD_BYTES", holdings.BYTES_MAX // 3)
+    monkeypatch.setattr(queue_budget, "BYTES_MAX", 10**12)  # dwarfs what other tests have left
+    monkeypatch.setattr(registrar, "RECORD_BYTES", queue_budget.BYTES_MAX // 3)
     with one_batch():
         write(client, 2)
         with client.request() as request, WriteTracker(client, "posts", regions=["eu"]).track(bool):

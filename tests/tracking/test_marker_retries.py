@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rendezvous_raft.client import evidence, holdings
+from rendezvous_raft.client import evidence, queue_budget
 from rendezvous_raft.tracking import problems, retries
 
 
@@ -25,14 +25,14 @@ def threads(world, monkeypatch):
     monkeypatch.setattr(retries, "threading", SimpleNamespace(Thread=thread, RLock=RLock))
     monkeypatch.setattr(retries, "time", world)
     monkeypatch.setattr(retries, "reported", problems.Recent())
-    monkeypatch.setattr(retries, "room", holdings.Room())
+    monkeypatch.setattr(retries, "budget", queue_budget.QueueBudget())
     return started
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelled):
-    monkeypatch.setattr(holdings, "BYTES_MAX", 3 * retries.RETRY_BYTES)
-    monkeypatch.setattr(retries, "room", room := holdings.Room())
+    monkeypatch.setattr(queue_budget, "BYTES_MAX", 3 * retries.RETRY_BYTES)
+    monkeypatch.setattr(retries, "budget", budget := queue_budget.QueueBudget())
     queue, before = retries.Retries(), evidence.dropped_branches().get("marker", 0)
 
     def view():
@@ -48,7 +48,7 @@ async def test_markers_take_room_and_losses_are_counted(monkeypatch, is_cancelle
         task.cancel()
     await asyncio.wait([task])
     assert evidence.dropped_branches()["marker"] - before == (5 if is_cancelled else 3)
-    assert room.taken_bytes == 0
+    assert budget.taken_bytes == 0
 
 
 def test_each_server_has_one_thread_that_never_delays_the_exit(threads, caplog):
@@ -74,7 +74,7 @@ def test_markers_that_fail_take_turns(threads):
         queue.add(("db", None), name, None, lambda name=name: retry(name))
     threads[0].target()
     assert "".join(attempts) == "abcdabcd"
-    assert retries.room.taken_bytes == 0
+    assert retries.budget.taken_bytes == 0
 
 
 @pytest.mark.parametrize(("failed_after_s", "attempts"), [(3_599.5, 2), (3_600, 1)])
@@ -114,4 +114,4 @@ def test_a_marker_is_lost_if_no_thread_can_start(threads, monkeypatch, caplog):
         queue.add(("db", None), name, None, bool)
     cause = "its event loop or thread has ended"
     assert caplog.messages == [retries.MARKER_LOST % (name, cause) for name in "ab"]
-    assert (evidence.dropped_branches()["marker"] - before, retries.room.taken_bytes) == (2, 0)
+    assert (evidence.dropped_branches()["marker"] - before, retries.budget.taken_bytes) == (2, 0)

@@ -11,7 +11,7 @@ from prometheus_client import REGISTRY
 from support.waiting import new_task
 from tracking_bench import HERE, STRICT, answering, begin_write, new_id, page_after, request
 
-from rendezvous_raft.client import evidence, holdings
+from rendezvous_raft.client import evidence, queue_budget
 from rendezvous_raft.context import Session
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.markers import BESIDE
@@ -350,13 +350,13 @@ async def test_a_retry_backs_off_and_lets_other_markers_pass(
     monkeypatch.setattr(clock, "sleep_async", pause)
     monkeypatch.setattr(retries, "RETRY_S", 10)
     monkeypatch.setattr(retries, "reported", problems.Recent())
-    monkeypatch.setattr(retries, "room", room := holdings.Room())
+    monkeypatch.setattr(retries, "budget", budget := queue_budget.QueueBudget())
     queue, place, pauses, written = retries.Retries(), ("db", asyncio.get_running_loop()), [], []
     before = evidence.dropped_branches().get("marker", 0)
     worker = new_task(queue.add, place, "a", OSError(), retry)
     queue.add(place, "b", OSError(), lambda: written.append(is_suppressed()))
     await worker
-    assert (pauses, written, room.taken_bytes) == (pauses_s, [True], 0)
+    assert (pauses, written, budget.taken_bytes) == (pauses_s, [True], 0)
     assert evidence.dropped_branches().get("marker", 0) - before == lost
     expected = [retries.MARKER_FAILED % ("a", "db", "OSError")]
     assert caplog.messages == expected + [retries.MARKER_LOST % ("a", "")] * lost

@@ -1,9 +1,10 @@
-"""What the queues in an application's process may hold: a number of bytes, and no request.
+"""Limits the memory that background queues take in an application's process.
 
 During an outage, work waits long after its request has ended. Whatever that work refers to stays in
 memory: context variables hold the request of a web framework with its body, and an exception holds
 the local variables of all its callers. So a queued record has only what it must send, and reaches
-its session through a `WeakSession`. Its size is then known, and its queue takes that from `room`.
+its session through a `WeakSession`. The size of a record is then known, and the queue reserves that
+many bytes from `budget`.
 """
 # ruff: noqa: SLF001 - a weak session is another form of a session
 
@@ -19,15 +20,15 @@ from rendezvous_raft.context import Session
 BYTES_MAX = 28_000_000
 """What all queues of a process hold together. With the calls in flight, that stays below 32 MB."""
 SHARE_MAX = 8
-"""A queue holds at most so many times the room that is still free. So the queue of a server that is
-down leaves room for the others."""
+"""A queue holds at most this multiple of the bytes that are still free. So the queue of a server
+that is down leaves room for the others."""
 ZONES_MAX = 64
 """Zones of a request that keep their `WeakSession`. The writes of others share fewer calls."""
 FULL = "not sent: the background queues of this process are full"
 
 
-class Room:
-    """Counts the bytes that each queue holds. Thread-safe."""
+class QueueBudget:
+    """Shares `BYTES_MAX` among the queues of a process, and counts their bytes. Thread-safe."""
 
     def __init__(self) -> None:
         self.reset()
@@ -40,7 +41,7 @@ class Room:
         self.taken_bytes = 0
 
     def take(self, queue: object, size_bytes: int) -> bool:
-        """Reserves room for a record. If it returns False, the caller drops and counts that."""
+        """Reserves bytes for a record. After False, the caller drops the record and counts it."""
         with self._lock:
             own_bytes = self._by_queue.get(queue, 0) + size_bytes
             if own_bytes > SHARE_MAX * (BYTES_MAX - self.taken_bytes - size_bytes):
@@ -50,7 +51,7 @@ class Room:
             return True
 
     def give_back(self, queue: object, size_bytes: int) -> None:
-        """Frees room that `take` has reserved."""
+        """Frees bytes that `take` has reserved."""
         with self._lock:
             if own_bytes := self._by_queue.pop(queue, 0):
                 self.taken_bytes -= size_bytes
@@ -83,7 +84,7 @@ class WeakSession:
 
     @staticmethod
     def all_of(session: Session) -> Collection[WeakSession]:
-        """Returns those of all zones of a request."""
+        """Returns the weak sessions of all zones of a request."""
         return tuple((session._progress.weak_sessions or {}).values())
 
     def alive(self) -> Session | None:
@@ -100,5 +101,5 @@ class WeakSession:
         return self.alive() or Session.blank(self.request_id, self.zone, is_new=False)
 
 
-room = Room()
-os.register_at_fork(after_in_child=room.reset)
+budget = QueueBudget()
+os.register_at_fork(after_in_child=budget.reset)
