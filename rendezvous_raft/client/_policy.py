@@ -17,7 +17,7 @@ returns the next one, which begins after `pause_s`, or raises the error for the 
    and the pauses limit the load. So are those of the background, whose queue limits the load.
 6. After an attempt of a write with an unknown outcome, the call can only succeed or end with an
    unknown outcome, because the first attempt may have changed something.
-7. Reads and calls that block avoid a node that is cut off from its cluster; see `_detours.py`.
+7. Reads and calls that block avoid a node that is cut off from its cluster; see `_rerouting.py`.
 8. A wait whose node is silent moves to an endpoint that has answered a ping; see `_standby.py`.
 """
 
@@ -42,11 +42,12 @@ from rendezvous_raft.errors import (
 from rendezvous_raft.types import value
 
 if TYPE_CHECKING:
-    from rendezvous_raft.client._detours import Detours
+    from rendezvous_raft.client._rerouting import Rerouting
 
 PATIENCE_S_MIN = 0.1
 PATIENCE_S_MAX = 2.0
-"""How long a wait without a refuge stays on its node doubles from the first value to the second."""
+"""How long a wait that cannot be rerouted stays on its node doubles from the first value to the
+second."""
 MAP_KEY = "rendezvous-shard-map-bin"
 """Trailing metadata of a unary write: the map, which a stream has in its responses."""
 ANY = ""
@@ -230,7 +231,7 @@ class Retries:
         self.write_endpoints = Endpoints(endpoints, policy)
         """What writes know of them. A node without a leader serves many reads, so a successful read
         must not send the next write there."""
-        self.detours: Detours | None = None
+        self.rerouting: Rerouting | None = None
         """None until a node has lacked a leader."""
         self.budget = RetryBudget(policy)
         self.chance = chance
@@ -244,26 +245,26 @@ class Retries:
         if kind is not _NON_IDEMPOTENT:
             deadline = self._attempt_deadline(now, deadline, blocked_until)
         endpoint = self._endpoints_for(kind).choose(now)
-        if self.detours and (kind is _READ or blocked_until is not None):
-            endpoint = self.detours.around(endpoint, now)
+        if self.rerouting and (kind is _READ or blocked_until is not None):
+            endpoint = self.rerouting.around(endpoint, now)
         return Attempt(endpoint, deadline, 0.0, 1)
 
     def for_stream(self, now: float) -> str:
         """Returns the endpoint for a subscription or a watch."""
-        if self.detours:
-            return self.detours.for_stream(self.endpoints.in_service(now), now)
+        if self.rerouting:
+            return self.rerouting.for_stream(self.endpoints.in_service(now), now)
         return self.endpoints.choose(now)
 
     def note(self, kind: CallKind, name: str, error: RendezvousError, now: float) -> None:
         """Notes what a failed attempt or stream says about its endpoint."""
         if isinstance(error, NoLeader):
-            from rendezvous_raft.client._detours import Detours  # noqa: PLC0415 - only for faults
+            from rendezvous_raft.client._rerouting import Rerouting  # noqa: PLC0415 - rarely needed
 
-            if self.detours is None:
-                self.detours = Detours(self.endpoints.names)
-            self.detours.lacks_leader(name, now)
-        elif self.detours is not None and _is_fault_of_endpoint(error):
-            self.detours.failed(name)
+            if self.rerouting is None:
+                self.rerouting = Rerouting(self.endpoints.names)
+            self.rerouting.lacks_leader(name, now)
+        elif self.rerouting is not None and _is_fault_of_endpoint(error):
+            self.rerouting.failed(name)
         if sends_back(error):
             self.endpoints.succeeded(name)  # it may be the only one that answers
         else:
@@ -301,7 +302,7 @@ class Retries:
         if sends_back(error) and now < deadline:  # the patience of the attempt replaces a pause
             deadline = self._attempt_deadline(now, deadline, blocked_until)
             endpoint = (
-                self.detours.around(failed.endpoint, now) if self.detours else failed.endpoint
+                self.rerouting.around(failed.endpoint, now) if self.rerouting else failed.endpoint
             )
             return Attempt(endpoint, deadline, 0.0, failed.number + 1, error, (), failed.pauses)
         is_in_doubt = kind is not _READ and failed.error is not None and not failed.error.definite

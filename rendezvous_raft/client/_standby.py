@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakMethod
 
-from rendezvous_raft.client._calls import Call, Scout
+from rendezvous_raft.client._calls import Call, HealthCheck
 from rendezvous_raft.client._pipeline import TIMER_S_PER_CALL, AnyItem, timer
 from rendezvous_raft.errors import DeadlineExceeded, RendezvousError, Unavailable
 from rendezvous_raft.system import clock
@@ -67,7 +67,7 @@ class _Liveness:
 class Standby:
     """Watches the waits of one client in one process. Thread-safe, and no method blocks."""
 
-    def __init__(self, send: Callable[[Scout], None]) -> None:
+    def __init__(self, send: Callable[[HealthCheck], None]) -> None:
         self._send = WeakMethod(send)  # a client that is dropped must close its connections
         self._waits: dict[int, tuple[Call[Any, Any], AnyItem | None]] = {}
         self._endpoints: defaultdict[str, _Liveness] = defaultdict(_Liveness)
@@ -133,7 +133,7 @@ class Standby:
         if now - liveness.pinged_at >= interval_s and (send := self._send()) is not None:
             liveness.pinged_at = now
             liveness.unanswered_since = min(liveness.unanswered_since, now)
-            send(wait.scout(name, liveness.ping_ended, needs_leader=False))
+            send(wait.health_check(name, liveness.ping_ended, needs_leader=False))
 
 
 def _begin_at(wait: Call[Any, Any]) -> float:

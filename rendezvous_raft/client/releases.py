@@ -69,7 +69,7 @@ class Releases:
         return (
             usual.write_endpoints.in_service(now)[0] != nearest
             or usual.write_endpoints.have_all_failed(now)
-            or (usual.detours is not None and usual.detours.around(nearest, now) != nearest)
+            or (usual.rerouting is not None and usual.rerouting.around(nearest, now) != nearest)
         )
 
     def _beside(self, usual: Retries) -> Retries:

@@ -33,7 +33,7 @@ import grpc
 from google.protobuf.message import Message
 
 from rendezvous_raft.client import background
-from rendezvous_raft.client._calls import Call, Routes, Scout
+from rendezvous_raft.client._calls import Call, HealthCheck, Routes
 from rendezvous_raft.client._connections import (
     LONG_CALLS_PER_CONNECTION,
     STREAM_S_MAX,
@@ -226,7 +226,7 @@ class Transport:
         """Yields the stub and the timeout of a unary call, and translates its errors."""
         method, endpoint = call.method, attempt.endpoint
         timeout_s = call.prepare(attempt, clock.monotonic())
-        is_long = call.blocking_s is not None or call.is_scout
+        is_long = call.blocking_s is not None or call.is_health_check
         try:
             with (
                 self._explaining_close(),
@@ -292,31 +292,31 @@ class Transport:
         ended()
         return item
 
-    def send_scouts(self, call: Call[AnswerT, ResultT]) -> None:
-        """Lets the timer's thread send the scouts that a call needs, if any. Never blocks."""
-        for scout in call.scouts():
-            self._send_scout(scout)
+    def send_health_checks(self, call: Call[AnswerT, ResultT]) -> None:
+        """Lets the timer's thread send the health checks that a call needs. Never blocks."""
+        for health_check in call.health_checks():
+            self._send_health_check(health_check)
 
-    def _send_scout(self, scout: Scout) -> None:
+    def _send_health_check(self, health_check: HealthCheck) -> None:
         sent: list[Sent[Any]] = []
 
         def advance() -> None:
             try:
                 if sent and sent[-1].answer() is not None:
-                    scout.end(None)
+                    health_check.end(None)
                 else:
-                    call, attempt = scout.call, scout.attempt
+                    call, attempt = health_check.call, health_check.attempt
                     sent.append(self.start(call, attempt, advance, timer, is_alone=bool(sent)))
                     return
             except RendezvousError as error:
-                scout.end(error)
+                health_check.end(error)
             except grpc.FutureCancelledError:
-                scout.end(Unavailable("the process has forked"))
-            _scouts.pop(scout, None)
+                health_check.end(Unavailable("the process has forked"))
+            _health_checks.pop(health_check, None)
 
         with suppress(RuntimeError):  # no thread can start
             timer.start()
-            _scouts[scout] = sent
+            _health_checks[health_check] = sent
             timer.call_soon(advance)
 
     def _watch(self, call: Call[AnswerT, ResultT], sent: Sent[AnswerT] | None) -> Standby | None:
@@ -329,7 +329,7 @@ class Transport:
                 from rendezvous_raft.client._standby import Standby  # noqa: PLC0415 - cold starts
             except OSError:  # no descriptor is free, so no other connection could open either
                 return None
-            standby = connections.standby = Standby(self._send_scout)
+            standby = connections.standby = Standby(self._send_health_check)
         standby.watch(call, sent if isinstance(sent, Item) else None)
         return standby
 
@@ -594,15 +594,15 @@ class _Unary(Generic[AnswerT]):
 
 Sent: TypeAlias = Item[AnswerT] | _Unary[AnswerT]
 
-_scouts: dict[Scout, list[Sent[Any]]] = {}
-"""The attempts of all scouts that have not ended."""
+_health_checks: dict[HealthCheck, list[Sent[Any]]] = {}
+"""The attempts of all health checks that have not ended."""
 
 
-def _cancel_unary_scouts() -> None:
-    """Prepares a fork. A scout outlives its wait, and gRPC cannot fork safely during a call."""
+def _cancel_unary_health_checks() -> None:
+    """Prepares a fork. A check outlives its wait, and gRPC cannot fork safely during a call."""
     deadline = clock.monotonic() + END_S_MAX
     while clock.monotonic() < deadline:
-        attempts = [sent[-1] if sent else None for sent in _scouts.copy().values()]
+        attempts = [sent[-1] if sent else None for sent in _health_checks.copy().values()]
         if all(isinstance(one, Item) for one in attempts):
             return  # the shared stream prepares the fork itself
         for one in attempts:
@@ -611,7 +611,7 @@ def _cancel_unary_scouts() -> None:
         time.sleep(0.001)
 
 
-os.register_at_fork(before=_cancel_unary_scouts, after_in_child=_scouts.clear)
+os.register_at_fork(before=_cancel_unary_health_checks, after_in_child=_health_checks.clear)
 
 
 def _finish(done: asyncio.Future[None]) -> None:

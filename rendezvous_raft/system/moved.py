@@ -28,6 +28,7 @@ _PLACES = {
     "cli.bench_cluster": "lab.commands.cluster",
     "cli.demo": "lab.commands.demo",
     "cli.trials": "lab.commands.trials",
+    "client._detours": "client._rerouting",
     "client._ids": "protocol.ids",
     "client.holdings": "client.queue_budget",
     "config": "settings.addresses settings.loader settings.node",

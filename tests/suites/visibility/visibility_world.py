@@ -55,7 +55,7 @@ class Transport:
     def excuse_refusal(self, error, sent_at):
         """It has no certificate that could be replaced."""
 
-    def send_scouts(self, call):
+    def send_health_checks(self, call):
         """It has only one node."""
 
     def yield_to_exit(self):
