@@ -399,10 +399,10 @@ async def idle_connections(client: HostileClient) -> None:
 async def raft_frames(client: HostileClient) -> None:
     """Sends Raft messages with the highest numbers, as a stranger and in the name of members."""
     names = ["stranger", *(target.name for target in client.targets)]
-    greetings = [{}, _greeting(identity=7), _greeting(identity=client.cluster_identity)]
+    handshakes = [{}, _handshake(identity=7), _handshake(identity=client.cluster_identity)]
     calls = []
     for target in client.targets:
-        for name, kind, newer in itertools.product(names, RAFT_TYPES, greetings):
+        for name, kind, newer in itertools.product(names, RAFT_TYPES, handshakes):
             hello = {
                 "type": "hello",
                 "version": 1,
@@ -430,8 +430,8 @@ def _frame(message: dict[str, object]) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-def _greeting(*, identity: int) -> dict[str, object]:
-    """Returns what versions that know cluster identities add to a greeting."""
+def _handshake(*, identity: int) -> dict[str, object]:
+    """Returns what versions that know cluster identities add to a handshake."""
     return {
         "identity": identity,
         "is_member": True,

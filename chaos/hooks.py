@@ -143,11 +143,11 @@ def _hook_dialling(config_path: Path) -> None:
         _host: str,
         _port: int,
         tls: Any,
-        greeting: wire.Handshake,
+        handshake: wire.HandshakeMessage,
         *,
         silence_s: float,
     ) -> Frame:
-        return await dial(self, *proxies[greeting["to"]], tls, greeting, silence_s=silence_s)
+        return await dial(self, *proxies[handshake["to"]], tls, handshake, silence_s=silence_s)
 
     setattr(Outbound, "dial", through_proxy)  # noqa: B010 (type checkers refuse an assignment)
 

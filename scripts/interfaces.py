@@ -252,10 +252,11 @@ def messages() -> Items:
         own = {name: one for name, one in fields.items() if name != "term"}  # all have a term
         yield _message(kind, required=own, optional=tables.get("_NEWER_FIELDS", {}).get(kind, {}))
     if has_links:
-        # A greeting with an identity must have all the newer fields.
-        tables = vars(_module("replication.raft.links.greetings"))
+        # A handshake with an identity must have all the newer fields.
+        tables = vars(_module("replication.raft.links.greetings"))  # the path up to 0.7.0
+        version = tables.get("HANDSHAKE_VERSION") or tables["GREETING_VERSION"]
         yield _message("hello", required=tables["_FIELDS"] | tables["_NEWER_FIELDS"], optional={})
-        yield "message hello", [f"has version {tables['GREETING_VERSION']}"]
+        yield "message hello", [f"has version {version}"]
 
 
 def _message(

@@ -152,7 +152,7 @@ class Member:
         """Replaces the connections with a peer."""
         name = NodeName(self.model.names[peer])
         self._raft.peer_lost(name)
-        self._raft.peer_greeted(name, birth)
+        self._raft.record_handshake(name, birth)
         self._raft.peer_connected(name)
 
     def sync(self) -> None:

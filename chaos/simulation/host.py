@@ -38,8 +38,8 @@ from rendezvous_raft.replication.observer import SilentEngineObserver
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.connections import Inbound
-from rendezvous_raft.replication.raft.links.greetings import Greeting
-from rendezvous_raft.replication.raft.links.port import Greeter, Links
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
+from rendezvous_raft.replication.raft.links.port import HandshakePolicy, Links
 from rendezvous_raft.replication.raft.links.tcp import TcpLinks
 from rendezvous_raft.replication.raft.log.durable_log import SEGMENT_BYTES
 from rendezvous_raft.replication.raft.log.files import DiskFull
@@ -86,7 +86,7 @@ NEWER_FIELDS = (
     "full_at",
     "rivals",
 )
-SaidT = TypeVar("SaidT", Greeting, ClusterStatus)
+SaidT = TypeVar("SaidT", Handshake, ClusterStatus)
 LIMITS = NodeLimits(pulse_interval_ms=5_000)
 """Pulses are empty entries. The simulation sends fewer of them than the default."""
 
@@ -157,25 +157,25 @@ class _Links(TcpLinks):
 
     on_send: Callable[[str, dict[str, Any]], None]
     on_receive: Callable[[str, dict[str, Any]], None]
-    on_welcome: Callable[[Greeting], None]
+    on_welcome: Callable[[Handshake], None]
     old_version: int | None = None
 
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
         self.names = self.guest_names = _MachineNames(0)
         self._machines: dict[str, str] = {}
-        """The machine of each caller, by the name in its greeting."""
+        """The machine of each caller, by the name in its handshake."""
 
     async def connect_tcp(
         self, factory: Callable[[], asyncio.Protocol], ip: str, port: int
     ) -> asyncio.Transport:
         return (await asyncio.get_running_loop().create_connection(factory, ip, port))[0]
 
-    def greet_with(self, greeter: Greeter) -> None:
+    def set_handshake_policy(self, policy: HandshakePolicy) -> None:
         if version := self.old_version:
-            greet = greeter.greet
-            greeter.greet = lambda *to: _as_old(greet(*to), version)  # type: ignore[method-assign]
-        super().greet_with(greeter)
+            handshake_for = policy.handshake_for
+            policy.handshake_for = lambda *to: _as_old(handshake_for(*to), version)  # type: ignore[method-assign]
+        super().set_handshake_policy(policy)
 
     def _deliver(self, node: NodeName, message: wire.Message) -> None:
         fields = cast("dict[str, Any]", message)
@@ -188,7 +188,7 @@ class _Links(TcpLinks):
             return message
         return {name: value for name, value in message.items() if name not in NEWER_FIELDS}
 
-    def _welcome(self, inbound: Inbound, caller: Greeting) -> None:
+    def _welcome(self, inbound: Inbound, caller: Handshake) -> None:
         end = inbound._transport  # noqa: SLF001 (the simulator inspects the links)
         if end is not None:
             self._machines[caller.name] = cast("End", end).peer
@@ -736,7 +736,7 @@ class Host:
                 f"{self.machine} handles {message['type']} of {machine}",
             )
 
-    def _welcomes(self, caller: Greeting) -> None:
+    def _welcomes(self, caller: Handshake) -> None:
         self._env.judge.welcomes(self.record, caller)
 
     def _report_commits(self) -> None:

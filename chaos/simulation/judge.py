@@ -26,7 +26,7 @@ from rendezvous_raft.core.results import Applied
 from rendezvous_raft.protocol.membership import Membership
 from rendezvous_raft.replication.codec import decode_entry
 from rendezvous_raft.replication.machines import CodecError
-from rendezvous_raft.replication.raft.links.greetings import Greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.log.metadata import NO_EPOCH, Birth
 from rendezvous_raft.replication.raft.log.payloads import COMMANDS, MEMBERSHIP
 from rendezvous_raft.replication.raft.log.recovery import LogEntry
@@ -232,7 +232,7 @@ class Judge:
             f"{node.name} acknowledges entry {index}; its disk ends at {node.stable.last}",
         )
 
-    def welcomes(self, node: NodeRecord, caller: Greeting) -> None:
+    def welcomes(self, node: NodeRecord, caller: Handshake) -> None:
         """Checks that a node will recognise older runs of a caller, whatever happens to it now."""
         known = node.stable.heard.get(caller.birth.incarnation, NO_EPOCH)
         self.check(

@@ -198,7 +198,7 @@ EXPIRY_LIMITS = (
     "expire_requests_max",
 )
 """The limits that decide when requests leave the state. The voters agree on them, as they do on
-`state_bytes_max`. Greetings carry the values in this order, so add new names at the end."""
+`state_bytes_max`. Handshakes carry the values in this order, so add new names at the end."""
 TOO_SMALL = "cannot hold the state"
 """The words by which nodes and commands recognise that a node was refused for its memory."""
 

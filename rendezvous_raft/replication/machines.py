@@ -19,7 +19,7 @@ from typing import Any, Generic, NotRequired, Protocol, TypeAlias, TypedDict, Ty
 from rendezvous_raft.types import Revision
 
 METADATA_STORE = "metadata"
-"""The kind of machine of files and greetings that name none."""
+"""The kind of machine of files and handshakes that name none."""
 
 Row: TypeAlias = list[object]
 """One row of a snapshot: a text that names its kind, then values that msgpack can encode."""
@@ -83,7 +83,7 @@ class MachineKind(ABC, Generic[MachineT, CommandT, ResultT]):
     """A kind of state machine, with its commands and snapshots."""
 
     name: str
-    """Files and greetings carry it. A directory or peer of another kind is refused."""
+    """Files and handshakes carry it. A directory or peer of another kind is refused."""
     command_version = 1
     """The highest version of commands that this software can apply."""
     check_version = 1
@@ -178,7 +178,7 @@ class ClusterFields(TypedDict):
 
 
 def cluster_fields(cluster_id: str, machine: str) -> ClusterFields:
-    """Returns the fields with which a file or greeting names its cluster and kind of machine.
+    """Returns the fields with which a file or handshake names its cluster and kind of machine.
 
     Releases that know only the metadata store ignore `machine`. The prefix makes them refuse too.
     """

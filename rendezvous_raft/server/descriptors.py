@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 OWN_DESCRIPTORS = 512
 """For everything except gRPC connections: files (30), links to members and guests (60), callers of
-the Raft port that have not greeted (64), HTTP (96), host names that are looked up (100), gRPC and
-the event loop (50). The rest is a margin."""
+the Raft port that have sent no handshake (64), HTTP (96), host names that are looked up (100), gRPC
+and the event loop (50). The rest is a margin."""
 DESCRIPTORS_MAX = 16_384
 """For the whole process. Each idle TLS connection also takes 20 KB of memory."""
 DESCRIPTORS_MIN = 640

@@ -37,6 +37,7 @@ _PLACES = {
     "devcluster.stores": "lab.stores",
     "devcluster.stores.dev": "devcluster.store",
     "replicate": "interceptor",
+    "replication.raft.links.greetings": "replication.raft.links.handshakes",
     "scaling": "admin.scaling",
 }
 """Where a module or package is today. A module that was split has several places."""

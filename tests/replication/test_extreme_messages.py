@@ -59,7 +59,7 @@ def deliver(bench: RaftBench, sender: str, receiver: str, message: dict[str, Any
         member.raft.receive(bench[sender].name, received)
     except FrameError:
         member.raft.peer_lost(bench[sender].name)
-        member.raft.peer_greeted(bench[sender].name, bench[sender].raft.birth)
+        member.raft.record_handshake(bench[sender].name, bench[sender].raft.birth)
         bench[sender].raft.peer_connected(member.name)
         return False
     member.turn()

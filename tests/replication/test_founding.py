@@ -1,8 +1,8 @@
 """The founding rule, in every order of events: one emptied directory founds no second cluster.
 
-Three new nodes greet each other, restart, and lose their directory. What a node knows of another
-one is the last greeting that it received, which may be out of date forever. `Founding` makes all
-decisions. The search only delivers greetings and invitations, and remembers the states.
+Three new nodes exchange handshakes, restart, and lose their directory. What a node knows of another
+one is the last handshake that it received, which may be out of date forever. `Founding` makes all
+decisions. The search only delivers handshakes and invitations, and remembers the states.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
 from rendezvous_raft.replication.raft.founding import Founding
-from rendezvous_raft.replication.raft.links.greetings import Greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch
 from rendezvous_raft.replication.raft.log.payloads import encode_membership
 from rendezvous_raft.types import NodeName, Region, Standing
@@ -27,7 +27,7 @@ NAMES = ("n1", "n2", "n3")
 LISTED = Membership(
     tuple(MemberConfig(NodeName(name), Region("eu"), f"{name}:1") for name in NAMES)
 )
-Heard = tuple[Greeting | None, ...]
+Heard = tuple[Handshake | None, ...]
 NOBODY: Heard = (None, None, None)
 
 
@@ -67,8 +67,8 @@ class Newcomer:
             has_news=lambda: None,
             joined=self._join,
         )
-        for greeting in filter(None, node.heard):
-            self.founding.hear(greeting)
+        for handshake in filter(None, node.heard):
+            self.founding.hear(handshake)
 
     def _join(self, members: Membership, _birth: Birth) -> bool:
         self.joined = members
@@ -85,7 +85,7 @@ class Search:
         self._listed = listed
         self.nodes: list[Node] = []
         self._numbers: dict[Node, int] = {}
-        self._greetings: dict[tuple[int, int], Greeting] = {}
+        self._handshakes: dict[tuple[int, int], Handshake] = {}
         self._heard: dict[tuple[int, int, int, int], int] = {}
 
     def number_of(self, node: Node) -> int:
@@ -94,24 +94,26 @@ class Search:
             self.nodes.append(node)
         return self._numbers[node]
 
-    def greeting_of(self, index: int, number: int) -> Greeting:
-        if (index, number) not in self._greetings:
+    def handshake_of(self, index: int, number: int) -> Handshake:
+        if (index, number) not in self._handshakes:
             node = self.nodes[number]
             if node.members is None:
-                greeting = Newcomer(index, node, self._listed).founding.greet(NodeName("somebody"))
+                handshake = Newcomer(index, node, self._listed).founding.handshake_for(
+                    NodeName("somebody")
+                )
             else:
                 address, identity = f"{NAMES[index]}:1", node.members.identity
-                greeting = Greeting(NAMES[index], address, Birth(node.number), identity=identity)
-            self._greetings[index, number] = greeting
-        return self._greetings[index, number]
+                handshake = Handshake(NAMES[index], address, Birth(node.number), identity=identity)
+            self._handshakes[index, number] = handshake
+        return self._handshakes[index, number]
 
     def after_hearing(self, index: int, number: int, speaker: int, other: int) -> int:
         """Returns the node after it heard another one, which also invites it if it has a seat."""
         key = (index, number, speaker, other)
         if key not in self._heard:
             node, members = self.nodes[number], self.nodes[other].members
-            greeting = self.greeting_of(speaker, other)
-            heard = (*node.heard[:speaker], greeting, *node.heard[speaker + 1 :])
+            handshake = self.handshake_of(speaker, other)
+            heard = (*node.heard[:speaker], handshake, *node.heard[speaker + 1 :])
             node = replace(node, heard=heard)
             if node.members is None:
                 newcomer = Newcomer(index, node, self._listed)
@@ -208,11 +210,11 @@ def test_without_the_second_round_it_would(monkeypatch: pytest.MonkeyPatch) -> N
 # Single decisions
 
 
-def new(number: int, name: str = "n1", **changes: Any) -> Greeting:
-    """Returns the greeting of a new directory that has heard nobody."""
+def new(number: int, name: str = "n1", **changes: Any) -> Handshake:
+    """Returns the handshake of a new directory that has heard nobody."""
     index = NAMES.index(name)
-    greeting = Newcomer(index, Node(number)).founding.greet(NodeName("n"))
-    return replace(greeting, **changes)
+    handshake = Newcomer(index, Node(number)).founding.handshake_for(NodeName("n"))
+    return replace(handshake, **changes)
 
 
 def test_a_single_node_founds_at_once() -> None:
@@ -266,10 +268,10 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
         ),
     ],
 )
-def test_a_waiting_node_says_why(heard: list[Greeting], reason: str) -> None:
+def test_a_waiting_node_says_why(heard: list[Handshake], reason: str) -> None:
     newcomer = Newcomer(0, Node(1))
-    for greeting in heard:
-        newcomer.founding.hear(greeting)
+    for handshake in heard:
+        newcomer.founding.hear(handshake)
     assert reason in newcomer.founding.why_waiting()
     assert newcomer.joined is None
 
@@ -278,13 +280,13 @@ def test_an_operator_can_found_without_a_member_that_never_had_data() -> None:
     first, second = Newcomer(0, Node(1)), Newcomer(1, Node(2))
     nodes = (first.founding, second.founding)
     for _ in range(2):
-        first.founding.hear(nodes[1].greet(NodeName("n1")))
-        second.founding.hear(nodes[0].greet(NodeName("n2")))
+        first.founding.hear(nodes[1].handshake_for(NodeName("n1")))
+        second.founding.hear(nodes[0].handshake_for(NodeName("n2")))
     assert first.joined is None
     first.founding.found_without(["n3"])
     for _ in range(3):
-        second.founding.hear(nodes[0].greet(NodeName("n2")))
-        first.founding.hear(nodes[1].greet(NodeName("n1")))
+        second.founding.hear(nodes[0].handshake_for(NodeName("n2")))
+        first.founding.hear(nodes[1].handshake_for(NodeName("n1")))
     assert first.joined == second.joined
     assert first.joined is not None
     # The missing member keeps its place in the majority, so no other half can found a cluster.
@@ -312,17 +314,17 @@ def test_a_node_that_joins_founds_nothing() -> None:
 
 
 def talk(*newcomers: Newcomer) -> None:
-    """Delivers greetings until nobody has anything new to say."""
+    """Delivers handshakes until nobody has anything new to say."""
     for _ in range(4):
         for speaker, listener in permutations(newcomers, 2):
-            listener.founding.hear(speaker.founding.greet(NodeName("n")))
+            listener.founding.hear(speaker.founding.handshake_for(NodeName("n")))
 
 
-def test_founders_without_non_voters_greet_as_released_versions_do() -> None:
+def test_founders_without_non_voters_send_the_released_handshake() -> None:
     nodes = [Newcomer(index, Node(index + 1)) for index in range(3)]
     talk(*nodes)
-    greeting = nodes[0].founding.greet(NodeName("n2"))
-    assert (greeting.listed, greeting.proposal) == (0x1AFD220A5D7F9EE2, 0xD2463A72493ECA9B)
+    handshake = nodes[0].founding.handshake_for(NodeName("n2"))
+    assert (handshake.listed, handshake.proposal) == (0x1AFD220A5D7F9EE2, 0xD2463A72493ECA9B)
 
 
 def test_founders_agree_on_a_non_voter() -> None:

@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from test_messages import VALID, message
 
 from rendezvous_raft.replication.raft.links.connections import Inbound, Listener
-from rendezvous_raft.replication.raft.links.greetings import Greeting, encode_greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake, encode_handshake
 from rendezvous_raft.replication.raft.links.messages import (
     FRAME_BYTES_MAX,
-    GREETING_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
     FrameError,
     FrameReader,
     check_message,
@@ -28,7 +28,7 @@ from rendezvous_raft.replication.raft.links.messages import (
 )
 from rendezvous_raft.replication.raft.log.metadata import Birth
 
-HELLO = encode_greeting(Greeting("b", "127.0.0.1:1", Birth(7)), cluster_id="c", receiver="a")
+HELLO = encode_handshake(Handshake("b", "127.0.0.1:1", Birth(7)), cluster_id="c", receiver="a")
 (HELLO_READ,) = FrameReader().feed(encode_frame(HELLO))
 WELCOME = encode_frame({"type": "welcome"})
 
@@ -39,24 +39,26 @@ class Gate:
     tls = None
     silence_s = 1.0
 
-    def __init__(self, *, greeted: bool) -> None:
+    def __init__(self, *, after_handshake: bool) -> None:
         self.accepted: list[dict[str, Any]] = []
         self.why = ""
         self.written = bytearray()
         self.is_cut_off = False
         self.inbound = Inbound(cast("Listener", self))
         self.inbound._transport = cast("asyncio.Transport", self)
-        if greeted:
+        if after_handshake:
             self.inbound.data_received(encode_frame(HELLO))
             assert self.inbound.sender == "b"
 
-    def greeted(self, inbound: Inbound, greeting: dict[str, Any], certified: str | None) -> None:
-        if greeting != HELLO_READ:
-            raise FrameError("another greeting")
+    def handle_handshake(
+        self, inbound: Inbound, handshake: dict[str, Any], certified: str | None
+    ) -> None:
+        if handshake != HELLO_READ:
+            raise FrameError("another handshake")
         inbound.welcome("b", {"type": "welcome"})
 
     def invited(self, message: dict[str, Any]) -> None:
-        raise AssertionError("no greeting was noted")
+        raise AssertionError("no handshake was noted")
 
     def received(self, sender: str, message: dict[str, Any]) -> None:
         check_message(message)
@@ -112,19 +114,19 @@ cuts = st.lists(st.integers(0, 10_000), max_size=4)
 
 
 @given(values, cuts, st.booleans())
-def test_any_value_in_a_frame(value: object, cuts: list[int], greeted: bool) -> None:
-    gate = Gate(greeted=greeted)
+def test_any_value_in_a_frame(value: object, cuts: list[int], after_handshake: bool) -> None:
+    gate = Gate(after_handshake=after_handshake)
     gate.feed(packed(value), cuts)
     assert gate.is_cut_off  # none of these is a message of ours
     assert gate.accepted == []
-    assert greeted or gate.why
+    assert after_handshake or gate.why
 
 
 @given(kinds, st.data(), values)
 def test_any_value_in_the_place_of_a_field(kind: str, data: st.DataObject, value: object) -> None:
     valid = message(kind)
     field = data.draw(st.sampled_from(sorted(valid)))
-    gate = Gate(greeted=True)
+    gate = Gate(after_handshake=True)
     gate.feed(packed({**valid, field: value}), [])
     assert gate.is_cut_off is not bool(gate.accepted)
     for accepted in gate.accepted:
@@ -144,27 +146,29 @@ def test_frames_with_damaged_bytes(sent: list[bytes], data: st.DataObject, cuts:
                 stream[position:position] = data.draw(st.binary(min_size=1, max_size=6))
             case "remove" if len(stream) > 1:
                 del stream[position]
-    gate = Gate(greeted=True)
+    gate = Gate(after_handshake=True)
     gate.feed(bytes(stream), cuts)
     for accepted in gate.accepted:
         check_message(accepted)
-    assert bytes(gate.written) == WELCOME  # it answers a greeting and nothing else
+    assert bytes(gate.written) == WELCOME  # it answers a handshake and nothing else
 
 
 @given(st.lists(frames, max_size=4), cuts)
 def test_valid_frames_pass_however_they_are_cut(sent: list[bytes], cuts: list[int]) -> None:
-    gate = Gate(greeted=True)
+    gate = Gate(after_handshake=True)
     gate.feed(b"".join(sent), cuts)
     assert not gate.is_cut_off
     assert [encode_frame(accepted) for accepted in gate.accepted] == sent
 
 
 @given(st.dictionaries(st.sampled_from([*HELLO, "x"]), values, max_size=6), cuts)
-def test_who_greets_otherwise_is_never_heard(fields: dict[str, Any], cuts: list[int]) -> None:
-    greeting = {**HELLO_READ, **fields}
-    assume(greeting != HELLO_READ)
-    gate = Gate(greeted=False)
-    gate.feed(packed(greeting) + encode_frame(message("read")), cuts)
+def test_who_sends_a_wrong_handshake_is_never_heard(
+    fields: dict[str, Any], cuts: list[int]
+) -> None:
+    handshake = {**HELLO_READ, **fields}
+    assume(handshake != HELLO_READ)
+    gate = Gate(after_handshake=False)
+    gate.feed(packed(handshake) + encode_frame(message("read")), cuts)
     assert gate.is_cut_off
     assert gate.why
     assert gate.accepted == []
@@ -184,22 +188,22 @@ def held_bytes(gate: Gate, stream: bytes, piece_bytes: int) -> int:
         tracemalloc.stop()
 
 
-def test_who_has_not_greeted_gets_no_memory() -> None:
-    for length in (GREETING_BYTES_MAX + 1, FRAME_BYTES_MAX, 2**32 - 1):
-        gate = Gate(greeted=False)
+def test_who_has_sent_no_handshake_gets_no_memory() -> None:
+    for length in (HANDSHAKE_BYTES_MAX + 1, FRAME_BYTES_MAX, 2**32 - 1):
+        gate = Gate(after_handshake=False)
         stream = length.to_bytes(4, "big") + bytes(FRAME_BYTES_MAX)
         assert held_bytes(gate, stream, 1_000) < 64 * 1024
         assert gate.is_cut_off
 
 
-def test_who_has_greeted_gets_memory_for_a_frame_and_no_more() -> None:
-    gate = Gate(greeted=True)
+def test_who_has_sent_a_handshake_gets_memory_for_a_frame_and_no_more() -> None:
+    gate = Gate(after_handshake=True)
     endless = (FRAME_BYTES_MAX).to_bytes(4, "big") + b"\xc4" * (FRAME_BYTES_MAX + 100_000)
     assert held_bytes(gate, endless, 60_000) < 4 * FRAME_BYTES_MAX
     assert gate.is_cut_off
     # Lengths that lie: an array of four thousand million, in some bytes.
     for lie in (b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"):
-        gate = Gate(greeted=True)
+        gate = Gate(after_handshake=True)
         body = b"\x81\xa4type" + lie * 1_000
         frame = len(body).to_bytes(4, "big") + body
         assert held_bytes(gate, frame, len(frame)) < 1_000_000

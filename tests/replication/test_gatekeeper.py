@@ -12,7 +12,7 @@ from chaos.crash_points.memory_files import MemoryFiles
 from rendezvous_raft.protocol.limits import NodeLimits
 from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig
 from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
-from rendezvous_raft.replication.raft.links.greetings import Greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch, Owner
@@ -48,17 +48,17 @@ def gatekeeper_of(bench: RaftBench, store: DurableLog) -> Gatekeeper:
     )
 
 
-def greeting(name: str, number: int, counter: int) -> Greeting:
-    return Greeting(name, f"{name}:1", Birth(number, founding=False), epoch=Epoch(counter, 7))
+def handshake(name: str, number: int, counter: int) -> Handshake:
+    return Handshake(name, f"{name}:1", Birth(number, founding=False), epoch=Epoch(counter, 7))
 
 
 def test_an_older_run_is_refused_although_no_known_entry_names_the_directory(
     gatekeeper: Gatekeeper,
 ) -> None:
-    gatekeeper.admit(greeting("n2", NEW_DIRECTORY, 5))
-    gatekeeper.admit(greeting("n3", NEW_DIRECTORY + 1, 1))
+    gatekeeper.check_caller(handshake("n2", NEW_DIRECTORY, 5))
+    gatekeeper.check_caller(handshake("n3", NEW_DIRECTORY + 1, 1))
     with pytest.raises(FrameError, match="there was a later run"):
-        gatekeeper.admit(greeting("n2", NEW_DIRECTORY, 4))
+        gatekeeper.check_caller(handshake("n2", NEW_DIRECTORY, 4))
 
 
 def test_only_the_latest_unknown_directories_are_remembered(
@@ -66,7 +66,7 @@ def test_only_the_latest_unknown_directories_are_remembered(
 ) -> None:
     numbers = range(NEW_DIRECTORY, NEW_DIRECTORY + 2 * MEMBERS_MAX)
     for number in numbers:
-        gatekeeper.admit(greeting("n2", number, 1))
+        gatekeeper.check_caller(handshake("n2", number, 1))
     assert [number for number, _ in store.metadata.heard] == [*numbers][-MEMBERS_MAX:]
 
 
@@ -94,8 +94,8 @@ def test_only_a_leader_is_welcome_while_its_earlier_directory_seems_connected(
     bench.elect("n3")
     gatekeeper, caller = (
         gatekeeper_of(bench, store),
-        replace(greeting("n2", NEW_DIRECTORY, 1), seat=1),
+        replace(handshake("n2", NEW_DIRECTORY, 1), seat=1),
     )
     with pytest.raises(FrameError, match="another data directory is in use for n2"):
-        gatekeeper.admit(caller)
-    assert gatekeeper.admit(replace(caller, leader_term=2)) is not None
+        gatekeeper.check_caller(caller)
+    assert gatekeeper.check_caller(replace(caller, leader_term=2)) is not None

@@ -375,14 +375,14 @@ def test_one_that_cannot_be_heard_counts_with_the_oldest_version_of_commands(
     assert leader.command_version() == COMMAND_VERSION
     leader.peer_lost(NodeName("c"))
     assert leader.command_version() == 1
-    leader.peer_greeted(NodeName("c"), bench["c"].raft.birth, COMMAND_VERSION)
+    leader.record_handshake(NodeName("c"), bench["c"].raft.birth, COMMAND_VERSION)
     assert leader.command_version() == COMMAND_VERSION
 
 
 def test_nothing_is_kept_of_strangers_that_are_gone(bench: RaftBench) -> None:
     leader = bench["a"].raft
     for number in range(50):
-        leader.peer_greeted(NodeName(f"g{number}"), Birth(number + 100))
+        leader.record_handshake(NodeName(f"g{number}"), Birth(number + 100))
         leader.peer_lost(NodeName(f"g{number}"))
     leader.peer_lost(NodeName("b"))
     assert sorted(leader.directory.births) == ["b", "c"]

@@ -85,7 +85,7 @@ def test_a_stranger_or_a_replaced_directory_is_told_by_the_leader_only(
     bench, receiver, sender, kind, known, term
 ):
     raft = bench[receiver].raft
-    raft.peer_greeted(sender, OTHER_DIRECTORY)
+    raft.record_handshake(sender, OTHER_DIRECTORY)
     refusals = [message("not_member", known=number) for number in known]
     assert answers(bench, receiver, sender, message(kind, 2)) == refusals
     assert (raft.term, raft.join_requests, raft.is_reachable(sender)) == (term, {}, False)
@@ -94,7 +94,7 @@ def test_a_stranger_or_a_replaced_directory_is_told_by_the_leader_only(
 def test_a_directory_that_speaks_for_a_member_without_one_asks_to_join(bench):
     raft = bench["a"].raft
     raft.propose_membership(raft.membership.with_member(newcomer("d")))
-    raft.peer_greeted("d", OTHER_DIRECTORY)
+    raft.record_handshake("d", OTHER_DIRECTORY)
     assert answers(bench, "a", "d", message("append_reply")) == [message("not_member", known=0)]
     assert raft.join_requests == {"d": (9, 100, "")}
 
@@ -117,7 +117,7 @@ def test_a_request_to_join_or_a_member_without_a_seat_is_work_for_the_leader(ben
 
 
 def test_a_peer_that_names_no_version_has_the_first(bench):
-    (raft := bench["a"].raft).peer_greeted("b", bench["b"].raft.birth)
+    (raft := bench["a"].raft).record_handshake("b", bench["b"].raft.birth)
     assert raft.command_version() == 1
 
 

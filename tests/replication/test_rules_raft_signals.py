@@ -299,7 +299,7 @@ def test_a_transfer_holds_the_log_until_it_stalls_or_is_abandoned(bench):
     assert raft.needed_after() == 5
 
 
-def test_a_member_that_has_not_greeted_yet_is_taken_to_hold_its_seat(bench):
+def test_a_member_that_has_sent_no_handshake_yet_is_taken_to_hold_its_seat(bench):
     (raft := bench["a"].raft).directory.births.clear()
     assert raft.is_reachable("b")
 

@@ -1,16 +1,16 @@
 """How a data directory without a seat founds a cluster, or gets into one.
 
-A new directory knows its random number, and the names in its settings. It greets all of
-these nodes, and learns from their greetings what they know. There are two ways out:
+A new directory knows its random number, and the names in its settings. It exchanges handshakes with
+all of these nodes, and so learns what they know. There are two ways out:
 
 - *It founds a cluster*, together with all other members on the list, if all of them are new. Each
   node hashes the name of the cluster and all directory numbers into the cluster's identity, and
-  greets again with the result. It founds when the latest greeting of every other member shows the
-  same identity. With fewer members, or without the second round, one emptied directory would be
-  enough to found a second cluster beside living data. `tests/replication/test_founding.py` tries
-  every order of events.
-- *A cluster gives it a seat.* The leader learns the number of the directory from a greeting, writes
-  it into the membership, and a member sends the new members as an invitation.
+  sends the result in another handshake. It founds when the latest handshake of every other member
+  shows the same identity. With fewer members, or without the second round, one emptied directory
+  would be enough to found a second cluster beside living data. `tests/replication/test_founding.py`
+  tries every order of events.
+- *A cluster gives it a seat.* The leader learns the number of the directory from a handshake,
+  writes it into the membership, and a member sends the new members as an invitation.
 
 Until then the node neither votes nor stores an entry: there is no Raft member at all.
 
@@ -30,7 +30,7 @@ from dataclasses import replace
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.limits import TOO_SMALL, NodeLimits
 from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig, Membership
-from rendezvous_raft.replication.raft.links.greetings import NOT_LISTED, Greeting
+from rendezvous_raft.replication.raft.links.handshakes import NOT_LISTED, Handshake
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch
 from rendezvous_raft.replication.raft.log.payloads import MembershipError, decode_membership
@@ -38,7 +38,7 @@ from rendezvous_raft.types import NodeName, Standing
 
 
 class Founding:
-    """A data directory that holds no seat. Implements `links.port.Greeter`.
+    """A data directory that holds no seat. Implements `links.port.HandshakePolicy`.
 
     Args:
         member: this node, as others reach it.
@@ -51,7 +51,7 @@ class Founding:
         has_news: called when this node has something new to say to the others.
         joined: called with the members when this directory got a seat. They contain the identity of
             the cluster, and the number of this directory. Returns whether that is on disk; if not,
-            the next greeting tries again.
+            the next handshake tries again.
         command_version: the highest version of commands that this node can apply.
         state_bytes_max: how large the state may get on this node.
     """
@@ -85,19 +85,19 @@ class Founding:
         self._problem_with = problem_with
         self._has_news = has_news
         self._joined = joined
-        self._heard: dict[str, Greeting] = {}
-        """The latest greeting of each other node. It may be out of date forever."""
+        self._heard: dict[str, Handshake] = {}
+        """The latest handshake of each other node. It may be out of date forever."""
         self._ordered_absent: frozenset[str] = frozenset()
         """Members that have no data, as an operator told this node."""
         self._is_over = False
 
-    # Greetings
+    # Handshakes
 
-    def greet(self, receiver: NodeName, directory: int = 0) -> Greeting:
-        """See `Greeter.greet`."""
+    def handshake_for(self, receiver: NodeName, directory: int = 0) -> Handshake:
+        """See `HandshakePolicy.handshake_for`."""
         del receiver, directory  # a node without a seat knows nothing about others
         founders = self._founders()
-        return Greeting(
+        return Handshake(
             self._member.name,
             self._member.raft_address,
             self._birth,
@@ -111,8 +111,8 @@ class Founding:
             state_bytes_max=self._state_bytes_max,
         )
 
-    def admit(self, caller: Greeting) -> None:
-        """Notes a greeting. No caller may say anything else to a node without a seat.
+    def check_caller(self, caller: Handshake) -> None:
+        """Notes a handshake. No caller may say anything else to a node without a seat.
 
         Another cluster may still dial this address, for an earlier node of the same name. So a
         member only counts when it answers where the settings say.
@@ -120,20 +120,20 @@ class Founding:
         if not (caller.is_member and self._birth.founding):
             self.hear(caller)
 
-    def answered(self, peer: Greeting) -> None:
-        """See `Greeter.answered`."""
+    def answered(self, peer: Handshake) -> None:
+        """See `HandshakePolicy.answered`."""
         self.hear(peer)
 
-    def hear(self, greeting: Greeting) -> None:
+    def hear(self, handshake: Handshake) -> None:
         """Remembers what another node says, and founds the cluster if everybody agrees."""
-        if greeting.name not in self._names:
+        if handshake.name not in self._names:
             if len(self._heard) >= MEMBERS_MAX:
                 return
-            greeting = replace(greeting, absent=0)  # no operator told it who is absent here
-        before = self.greet(self._member.name)
-        self._heard[greeting.name] = greeting
+            handshake = replace(handshake, absent=0)  # no operator told it who is absent here
+        before = self.handshake_for(self._member.name)
+        self._heard[handshake.name] = handshake
         self.found_if_agreed()
-        if not self._is_over and self.greet(self._member.name) != before:
+        if not self._is_over and self.handshake_for(self._member.name) != before:
             self._has_news()
 
     def invited(self, membership: bytes) -> None:
@@ -175,12 +175,12 @@ class Founding:
         absent = self._absent()
         founders = Membership((replace(self._member, incarnation=self._birth.incarnation),))
         for member in self._listed.members:
-            greeting = self._heard.get(member.name)
+            handshake = self._heard.get(member.name)
             if member.name in absent:
                 # It keeps its seat in the majority, so two halves cannot found a cluster each.
                 founders = founders.with_member(member)
-            elif greeting is not None and self._can_found_with(greeting):
-                number, address = greeting.birth.incarnation, greeting.address
+            elif handshake is not None and self._can_found_with(handshake):
+                number, address = handshake.birth.incarnation, handshake.address
                 founders = founders.with_member(
                     replace(member, incarnation=number, raft_address=address)
                 )
@@ -192,9 +192,11 @@ class Founding:
     def _may_found(self) -> bool:
         return self._birth.founding and not self._identity
 
-    def _can_found_with(self, greeting: Greeting) -> bool:
+    def _can_found_with(self, handshake: Handshake) -> bool:
         return (
-            greeting.birth.founding and not greeting.identity and greeting.listed == self._list_hash
+            handshake.birth.founding
+            and not handshake.identity
+            and handshake.listed == self._list_hash
         )
 
     def _absent(self) -> frozenset[str]:
@@ -204,9 +206,13 @@ class Founding:
         """
         if self._ordered_absent:
             return self._ordered_absent
-        for greeting in self._heard.values():
-            absent = [name for bit, name in enumerate(self._names) if greeting.absent >> bit & 1]
-            if absent and greeting.listed == self._list_hash and all(map(self._is_missing, absent)):
+        for handshake in self._heard.values():
+            absent = [name for bit, name in enumerate(self._names) if handshake.absent >> bit & 1]
+            if (
+                absent
+                and handshake.listed == self._list_hash
+                and all(map(self._is_missing, absent))
+            ):
                 return frozenset(absent)
         return frozenset()
 
@@ -275,10 +281,10 @@ class Founding:
         """Returns whether a member does not answer, or only wants to join."""
         if name == self._member.name:
             return False
-        greeting = self._heard.get(name)
-        if greeting is None or self._problem_with(NodeName(name)) is not None:
+        handshake = self._heard.get(name)
+        if handshake is None or self._problem_with(NodeName(name)) is not None:
             return True
-        return not (greeting.birth.founding or greeting.identity or greeting.is_member)
+        return not (handshake.birth.founding or handshake.identity or handshake.is_member)
 
     # What operators see
 
@@ -294,11 +300,11 @@ class Founding:
         )
 
     def _why_not_let_in(self) -> str | None:
-        members = [greeting for greeting in self._heard.values() if greeting.is_member]
+        members = [handshake for handshake in self._heard.values() if handshake.is_member]
         if not members:
             return None
         name = self._member.name
-        old = [greeting.name for greeting in members if not greeting.knows_identities]
+        old = [handshake.name for handshake in members if not handshake.knows_identities]
         if old:
             return (
                 f"{_names(old)} an older version of Rendezvous; upgrade every member, then {name}"
@@ -312,7 +318,7 @@ class Founding:
                 f" {self._identity:016x}; to join, run `rendezvous server rejoin`, which keeps the"
                 " old files"
             )
-        if all(greeting.seat == NOT_LISTED for greeting in members):
+        if all(handshake.seat == NOT_LISTED for handshake in members):
             own = self._member
             return (
                 f"{one.name} belongs to {cluster}, which does not list {name}; run `rendezvous"
@@ -342,15 +348,15 @@ class Founding:
         return f"{one.name} belongs to {cluster}; waiting for its leader to let {name} in"
 
     def _why_not_agreed(self) -> str | None:
-        for greeting in self._heard.values():
-            if greeting.listed != self._list_hash:
+        for handshake in self._heard.values():
+            if handshake.listed != self._list_hash:
                 return (
-                    f"{greeting.name} lists other members than this node; make `members` equal in"
+                    f"{handshake.name} lists other members than this node; make `members` equal in"
                     " the settings of all nodes"
                 )
-            if not greeting.birth.founding and greeting.name not in self._absent():
+            if not handshake.birth.founding and handshake.name not in self._absent():
                 return (
-                    f"{greeting.name} only joins an existing cluster (`join` or `server rejoin`);"
+                    f"{handshake.name} only joins an existing cluster (`join` or `server rejoin`);"
                     " if there is none, run `rendezvous cluster init`"
                 )
         return None

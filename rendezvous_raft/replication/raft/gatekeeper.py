@@ -29,7 +29,7 @@ from collections.abc import Callable
 
 from rendezvous_raft.protocol.limits import EXPIRY_LIMITS
 from rendezvous_raft.protocol.membership import MEMBERS_MAX, MemberConfig, Membership
-from rendezvous_raft.replication.raft.links.greetings import NOT_LISTED, Greeting
+from rendezvous_raft.replication.raft.links.handshakes import NOT_LISTED, Handshake
 from rendezvous_raft.replication.raft.links.messages import FrameError
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog
 from rendezvous_raft.replication.raft.log.metadata import NO_EPOCH, Epoch
@@ -40,7 +40,7 @@ from rendezvous_raft.types import NodeName, Standing
 
 
 class Gatekeeper:
-    """The greetings of a member. Implements `links.port.Greeter`.
+    """Builds and checks a member's handshakes. Implements `links.port.HandshakePolicy`.
 
     Args:
         member: this node, as others reach it.
@@ -50,7 +50,7 @@ class Gatekeeper:
         limits: the limits of this node and of its cluster.
         state_bytes: returns the estimated memory of the state.
         lost_seat: called with the reason when this directory must not act as the member any more.
-        call: greets a new directory now that has got a seat.
+        call: dials the unconnected peers now, so that a new directory gets its invitation.
     """
 
     def __init__(
@@ -86,10 +86,10 @@ class Gatekeeper:
     def _committed(self) -> Membership:
         return self._raft.log.membership_at(self._raft.commit_index)
 
-    # Greetings
+    # Handshakes
 
-    def greet(self, receiver: NodeName, directory: int = 0) -> Greeting:
-        """See `Greeter.greet`."""
+    def handshake_for(self, receiver: NodeName, directory: int = 0) -> Handshake:
+        """See `HandshakePolicy.handshake_for`."""
         metadata, raft = self._store.metadata, self._raft
         leads = raft.is_leader and raft.has_committed_in_term
         # `seat` also shows that this node has the log, so it must be the newest number there. Only
@@ -97,7 +97,7 @@ class Gatekeeper:
         member = (self._committed() if leads else raft.membership).find(receiver)
         seat = NOT_LISTED if member is None else member.incarnation
         known = directory or max(seat, 0)
-        return Greeting(
+        return Handshake(
             self._member.name,
             self._member.raft_address,
             metadata.birth,
@@ -111,8 +111,8 @@ class Gatekeeper:
             expiry=tuple(getattr(self._limits.own, name) for name in EXPIRY_LIMITS),
         )
 
-    def admit(self, caller: Greeting) -> int | None:
-        """See `Greeter.admit`."""
+    def check_caller(self, caller: Handshake) -> int | None:
+        """See `HandshakePolicy.check_caller`."""
         if not caller.knows_identities:
             if self._identity:
                 raise FrameError(
@@ -134,8 +134,8 @@ class Gatekeeper:
         self._learn_of_itself(caller)
         return self._remember(caller.birth.incarnation, caller.epoch, caller.name)
 
-    def answered(self, peer: Greeting) -> bytes | None:
-        """See `Greeter.answered`."""
+    def answered(self, peer: Handshake) -> bytes | None:
+        """See `HandshakePolicy.answered`."""
         self._raft.knows_identities(NodeName(peer.name))
         if not peer.is_member:
             invitation = self._invitation_for(peer)
@@ -155,7 +155,7 @@ class Gatekeeper:
 
     # Directories without a seat
 
-    def _invitation_for(self, peer: Greeting) -> bytes | None:
+    def _invitation_for(self, peer: Handshake) -> bytes | None:
         """Returns the members if the cluster gave a seat to the directory of `peer`."""
         committed = self._committed()
         member = committed.find(peer.name)
@@ -164,7 +164,7 @@ class Gatekeeper:
         is_named = member.incarnation == peer.birth.incarnation
         return encode_membership(committed) if is_named else None
 
-    def _let_leader_know(self, peer: Greeting) -> None:
+    def _let_leader_know(self, peer: Handshake) -> None:
         """Passes on that a directory asks for a seat. Raises `FrameError` if it may have none."""
         if peer.identity in (0, self._identity):
             if peer.weakness:
@@ -179,8 +179,8 @@ class Gatekeeper:
         """Ends the connections of added members whose directories get no seat. Call it often.
 
         A removed member may stay connected until an operator adds it again. If its log does not
-        name the leader, only a follower can ask for its seat, and a follower asks only when it is
-        greeted. So the member has to connect again, and also whenever that request was lost.
+        name the leader, only a follower can ask for its seat, and a follower asks only during a
+        handshake. So the member has to connect again, and also whenever that request was lost.
         """
         raft = self._raft
         if raft.clock() < self._review_due_s:
@@ -200,7 +200,7 @@ class Gatekeeper:
 
     # Members
 
-    def _is_of_this_cluster(self, peer: Greeting) -> bool:
+    def _is_of_this_cluster(self, peer: Handshake) -> bool:
         """Returns whether a member belongs to the same cluster.
 
         During an upgrade, one side may not have stored the identity yet. Then the random number of
@@ -215,14 +215,14 @@ class Gatekeeper:
             member is not None and member.incarnation == peer.birth.incarnation
         )
 
-    def _check_identity(self, caller: Greeting) -> None:
+    def _check_identity(self, caller: Handshake) -> None:
         if not self._is_of_this_cluster(caller):
             raise FrameError(
                 f"{caller.name} belongs to cluster {caller.identity:016x}, and"
                 f" {self._member.name} to cluster {self._identity:016x}"
             )
 
-    def _check_belongs(self, caller: Greeting) -> None:
+    def _check_belongs(self, caller: Handshake) -> None:
         """Raises `FrameError` unless a caller holds a seat, or shows that it has the log."""
         number = caller.birth.incarnation
         member = self._raft.membership.find(caller.name)
@@ -244,7 +244,7 @@ class Gatekeeper:
                 " were replaced, let it join with an empty data directory"
             )
 
-    def _learn_of_itself(self, peer: Greeting) -> None:
+    def _learn_of_itself(self, peer: Handshake) -> None:
         """Gives up the seat if a member shows that this directory does not hold it."""
         metadata = self._store.metadata
         self._raft.check_term(peer.leader_term)

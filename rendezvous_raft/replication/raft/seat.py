@@ -193,12 +193,12 @@ class Seat:
             identity=metadata.identity,
             epoch=Epoch(metadata.epoch, run),
             problem_with=links.problem_with,
-            has_news=links.greet_again,
+            has_news=links.repeat_handshakes,
             joined=partial(self._got_seat, seated),
             command_version=self._kind.command_version,
             state_bytes_max=limits.state_bytes_max,
         )
-        links.greet_with(self._founding)
+        links.set_handshake_policy(self._founding)
         self._founding.found_if_agreed()
 
     def _got_seat(self, seated: Callable[[], None], membership: Membership, birth: Birth) -> bool:

@@ -2,7 +2,7 @@
 
 Each member has its own settings and its own memory, but all hold the same state. If the smallest
 limit counted, or that of the leader, one member could stop all registrations or evict requests. So
-members tell their limits in their greetings, and each applies the highest value that a majority of
+members tell their limits in their handshakes, and each applies the highest value that a majority of
 the voters allows. The lowest value never counts alone, not even among two.
 
 A voter's values still count after it has disconnected. A voter that this process has not heard from
@@ -16,7 +16,7 @@ from __future__ import annotations
 from rendezvous_raft.protocol.consensus import SharedLimit
 from rendezvous_raft.protocol.limits import EXPIRY_LIMITS, LIMIT_RANGES, TOO_SMALL, NodeLimits
 from rendezvous_raft.protocol.membership import Membership
-from rendezvous_raft.replication.raft.links.greetings import Greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.types import NodeName, Standing
 
 SAME_SIZE = 0.9
@@ -37,10 +37,10 @@ class SharedLimits:
         self._name = name
         self._told = {name: {limit: getattr(own, limit) for limit in _NAMES}}
 
-    def hear(self, greeting: Greeting) -> None:
+    def hear(self, handshake: Handshake) -> None:
         """Notes the limits of a peer. Older versions tell only some. Call `agree` afterwards."""
-        values = (greeting.state_bytes_max, *greeting.expiry)
-        self._told[NodeName(greeting.name)] = {
+        values = (handshake.state_bytes_max, *handshake.expiry)
+        self._told[NodeName(handshake.name)] = {
             limit: value
             for limit, value in zip(_NAMES, values, strict=False)
             if LIMIT_RANGES[limit][0] <= value <= LIMIT_RANGES[limit][1]
@@ -68,7 +68,7 @@ class SharedLimits:
         size = adopted.get("state_bytes_max")
         self.state_bytes_max = size.value if size else self.own.state_bytes_max
 
-    def why_too_small(self, peer: Greeting, state_bytes: int) -> str | None:
+    def why_too_small(self, peer: Handshake, state_bytes: int) -> str | None:
         """Returns why a node must get no seat while the state has this size, or None."""
         if peer.state_bytes_max >= min(state_bytes, SAME_SIZE * self.state_bytes_max):
             return None

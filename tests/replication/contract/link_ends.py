@@ -12,14 +12,14 @@ from typing import Any
 from keyring import Keyring
 from support.waiting import until
 
-from rendezvous_raft.replication.raft.links.greetings import GREETING_VERSION, Greeting
+from rendezvous_raft.replication.raft.links.handshakes import HANDSHAKE_VERSION, Handshake
 from rendezvous_raft.replication.raft.links.messages import FrameReader, encode_frame
 from rendezvous_raft.replication.raft.links.tcp import TcpLinks
 from rendezvous_raft.replication.raft.log.metadata import Birth
 
 HELLO = {
     "type": "hello",
-    "version": GREETING_VERSION,
+    "version": HANDSHAKE_VERSION,
     "cluster": "c",
     "from": "b",
     "to": "a",
@@ -38,20 +38,20 @@ class Synced:
 
 
 class Hospitable:
-    """A greeter that welcomes every caller at once."""
+    """A policy that welcomes every caller at once."""
 
-    def __init__(self, greeting: Greeting) -> None:
-        self.greeting = greeting
-        self.heard: list[Greeting] = []
+    def __init__(self, handshake: Handshake) -> None:
+        self.handshake = handshake
+        self.heard: list[Handshake] = []
 
-    def greet(self, receiver: str, directory: int = 0) -> Greeting:
-        return self.greeting
+    def handshake_for(self, receiver: str, directory: int = 0) -> Handshake:
+        return self.handshake
 
-    def admit(self, caller: Greeting) -> int | None:
+    def check_caller(self, caller: Handshake) -> int | None:
         self.heard.append(caller)
         return 0
 
-    def answered(self, peer: Greeting) -> bytes | None:
+    def answered(self, peer: Handshake) -> bytes | None:
         self.heard.append(peer)
         return None
 
@@ -65,7 +65,7 @@ class Member:
     def __init__(self, name: str, ports: dict[str, int], **changed: Any) -> None:
         self.received: list[tuple[str, dict[str, Any]]] = []
         self.connected: list[str] = []
-        self.greeted: list[tuple[str, Birth]] = []
+        self.callers: list[tuple[str, Birth]] = []
         self.lost: list[str] = []
         self.refused: list[tuple[str, str]] = []
         options = {"cluster_id": "c", **changed}
@@ -75,19 +75,19 @@ class Member:
             positions=Synced(),
             on_message=lambda peer, message: self.received.append((peer, message)),
             on_connected=self.connected.append,
-            on_greeted=lambda greeting: self.greeted.append((greeting.name, greeting.birth)),
+            on_handshake=lambda handshake: self.callers.append((handshake.name, handshake.birth)),
             on_lost=self.lost.append,
             rng=random.Random(1),
             observer=self,
             **options,
         )
         address = f"127.0.0.1:{ports[name]}"
-        self.greeter = Hospitable(Greeting(name, address, Birth(ports[name])))
+        self.policy = Hospitable(Handshake(name, address, Birth(ports[name])))
         self.links.set_peers({k: (f"127.0.0.1:{p}",) for k, p in ports.items() if k != name})
 
     async def open(self) -> None:
         await self.links.open()
-        self.links.greet_with(self.greeter)
+        self.links.set_handshake_policy(self.policy)
 
     def peer_refused(self, peer: str, reason: str) -> None:
         self.refused.append((peer, reason))

@@ -128,11 +128,11 @@ async def test_a_member_that_is_down_counts_as_the_oldest_version(cluster: RaftC
 async def test_a_member_that_has_not_said_so_keeps_the_cluster_at_its_version(
     cluster: RaftCluster,
 ) -> None:
-    """A node of an older version greets without a word about commands."""
+    """A node of an older version names no command version in its handshake."""
     # semantics: U5, U5.3
     leader = await cluster.leader()
     (first, _) = await cluster.followers()
-    leader._raft.peer_greeted(leader._raft.peers[0], first._raft.birth, 1)
+    leader._raft.record_handshake(leader._raft.peers[0], first._raft.birth, 1)
     assert leader.status().command_version == 1
     async with pulsing_nodes(cluster) as nodes:
         pair = [Watcher(node) for node in list(nodes.values())[:2]]

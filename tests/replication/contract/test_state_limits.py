@@ -10,7 +10,7 @@ from support.waiting import until
 
 from rendezvous_raft.protocol.limits import EXPIRY_LIMITS, TOO_SMALL, NodeLimits
 from rendezvous_raft.protocol.membership import AddMember, MemberConfig, Membership, RemoveMember
-from rendezvous_raft.replication.raft.links.greetings import Greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.shared_limits import SharedLimits
 from rendezvous_raft.replication.store import MetadataStore
 from rendezvous_raft.types import Standing
@@ -39,7 +39,7 @@ def test_the_limit_of_a_majority_counts(voters, non_voters, expected) -> None:
         standing = Standing.VOTER if number < len(voters) else Standing.NON_VOTER
         members.append(MemberConfig(f"n{number}", "eu", "n:1", standing=standing))
         if number and limit:
-            shared.hear(Greeting(f"n{number}", "n:1", state_bytes_max=limit))
+            shared.hear(Handshake(f"n{number}", "n:1", state_bytes_max=limit))
     shared.agree(Membership(tuple(members)))
     assert shared.state_bytes_max == expected
 
@@ -49,7 +49,7 @@ def test_the_limit_of_a_majority_counts(voters, non_voters, expected) -> None:
 )
 def test_a_node_fits_if_it_holds_the_state_or_is_as_large_as_the_others(limit, used, fits) -> None:
     shared = SharedLimits("n0", NodeLimits(state_bytes_max=100))
-    refusal = shared.why_too_small(Greeting("n1", "n:1", state_bytes_max=limit), used)
+    refusal = shared.why_too_small(Handshake("n1", "n:1", state_bytes_max=limit), used)
     assert (refusal is None) is fits
 
 

@@ -27,7 +27,7 @@ from rendezvous_raft.protocol.membership import (
 from rendezvous_raft.replication.codec import encode_command
 from rendezvous_raft.replication.entries import encode_entry
 from rendezvous_raft.replication.raft.engine import RaftReplicator
-from rendezvous_raft.replication.raft.links.greetings import Greeting, encode_greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake, encode_handshake
 from rendezvous_raft.replication.raft.log.files import RealFiles, StorageError
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch, MetadataFile, Owner
 from rendezvous_raft.replication.raft.tools.rejoin import prepare_rejoin
@@ -42,15 +42,15 @@ async def cluster(tmp_path: Path) -> AsyncIterator[RaftCluster]:
         yield cluster
 
 
-async def greet(
+async def say_hello(
     cluster: RaftCluster, engine: RaftReplicator, context: ssl.SSLContext, **said: Any
 ) -> tuple[Stranger, dict[str, Any]]:
-    """Greets a member as `zz`, which nobody added. Returns the connection and the answer."""
+    """Calls a member as `zz`, which nobody added. Returns the connection and the answer."""
     _, port = engine._links.address.rsplit(":", 1)
     stranger = await Stranger.connect({"a": int(port)}, context)
-    greeting = Greeting("zz", "127.0.0.1:1", Birth(7), epoch=Epoch(1, 1), **said)
+    handshake = Handshake("zz", "127.0.0.1:1", Birth(7), epoch=Epoch(1, 1), **said)
     name = engine.status().name
-    await stranger.say(encode_greeting(greeting, cluster_id=CLUSTER_ID, receiver=name))
+    await stranger.say(encode_handshake(handshake, cluster_id=CLUSTER_ID, receiver=name))
     return stranger, await stranger.hear()
 
 
@@ -62,11 +62,11 @@ async def test_one_that_was_never_added_changes_no_term_and_takes_no_seat(
     leader = await cluster.leader()
     term = leader.status().term
     for engine in cluster.engines.values():
-        _, answer = await greet(cluster, engine, context, identity=1)
+        _, answer = await say_hello(cluster, engine, context, identity=1)
         assert answer["type"] == "refused"
         assert answer["identity"] == leader.identity  # no secret; clients know it too
         for claim in ({}, {"seat": 5, "leader_term": term + 1}, {"seat": answer["incarnation"]}):
-            stranger, answer = await greet(
+            stranger, answer = await say_hello(
                 cluster, engine, context, identity=leader.identity, **claim
             )
             assert answer["type"] == "refused"

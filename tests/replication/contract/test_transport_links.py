@@ -12,7 +12,7 @@ from link_ends import HELLO, READ, Member, Stranger, opened
 from support.waiting import until
 
 from rendezvous_raft.replication.raft.links import connections, tcp
-from rendezvous_raft.replication.raft.links.greetings import GREETING_VERSION
+from rendezvous_raft.replication.raft.links.handshakes import HANDSHAKE_VERSION
 from rendezvous_raft.replication.raft.links.messages import encode_frame, split_address
 from rendezvous_raft.types import NodeName
 
@@ -71,12 +71,12 @@ async def test_what_is_sent_without_a_link_is_lost_and_links_come_back(
         {"incarnation": "7"},
         {"founding": 1},
         {"answering": None},
-        {"version": GREETING_VERSION + 1},
+        {"version": HANDSHAKE_VERSION + 1},
         {"type": "append"},
     ],
     ids=str,
 )
-async def test_a_greeting_that_is_not_meant_for_us_ends_the_connection(
+async def test_a_handshake_that_is_not_meant_for_us_ends_the_connection(
     ports: dict[str, int], wrong: dict[str, object]
 ) -> None:
     a = Member("a", ports)
@@ -95,7 +95,7 @@ async def test_members_of_two_clusters_never_mix(ports: dict[str, int]) -> None:
     assert a.connected == b.connected == []
 
 
-async def test_a_greeting_is_answered(ports: dict[str, int]) -> None:
+async def test_a_handshake_is_answered(ports: dict[str, int]) -> None:
     a = Member("a", ports)
     async with opened(a):
         stranger = await Stranger.connect(ports)
@@ -131,14 +131,14 @@ PICKLED = pickle.dumps(Bomb())
     ],
     ids=lambda said: repr(said[:12]),
 )
-@pytest.mark.parametrize("greeted", [True, False])
+@pytest.mark.parametrize("after_handshake", [True, False])
 async def test_nonsense_ends_the_connection_and_nothing_else(
-    ports: dict[str, int], said: bytes, *, greeted: bool
+    ports: dict[str, int], said: bytes, *, after_handshake: bool
 ) -> None:
     a = Member("a", ports)
     async with opened(a):
         stranger = await Stranger.connect(ports)
-        if greeted:
+        if after_handshake:
             await stranger.say(HELLO)
             assert (await stranger.hear())["type"] == "welcome"
         stranger.writer.write(said)
@@ -153,7 +153,7 @@ async def test_nonsense_ends_the_connection_and_nothing_else(
 async def test_who_says_nothing_is_cut_off(
     ports: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "GREETING_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 0.02)
     a = Member("a", ports)
     async with opened(a):
         stranger = await Stranger.connect(ports)

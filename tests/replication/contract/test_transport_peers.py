@@ -108,10 +108,10 @@ async def test_each_side_learns_whose_directory_it_speaks_with(ports: dict[str, 
     a, b = member("a", ports, None, "b"), member("b", ports, None, "a")
     async with opened(a):
         async with opened(b):
-            await until(lambda: bool(a.greeted and b.greeted), "greetings")
+            await until(lambda: bool(a.callers and b.callers), "handshakes")
             assert a.lost == []
         await until(lambda: bool(a.lost), "the word that b is not heard any more")
-    assert a.greeted == [("b", Birth(ports["b"], founding=True))]
+    assert a.callers == [("b", Birth(ports["b"], founding=True))]
     assert a.lost == ["b"]
 
 
@@ -178,7 +178,7 @@ async def test_a_member_that_has_halted_dials_nobody_new(
 
 @on_both_loops
 async def test_a_peer_that_comes_back_is_dialed_at_once(ports: dict[str, int]) -> None:
-    """It greets, so it is there: the pause between tries, however long, ends."""
+    """A handshake shows that the peer is up, so it ends even a long pause between tries."""
     a = member("a", ports, None, "b")
     a.links.reconnect_delay_s = lambda _tries: 3_600.0  # type: ignore[method-assign]
     async with opened(a):
@@ -190,7 +190,7 @@ async def test_a_peer_that_comes_back_is_dialed_at_once(ports: dict[str, int]) -
 
 
 @on_both_loops
-async def test_greetings_of_strangers_hurry_nobody(ports: dict[str, int]) -> None:
+async def test_handshakes_of_strangers_hurry_nobody(ports: dict[str, int]) -> None:
     a = member("a", ports, None, "b")
     async with opened(a):
         link = a.links._links["b"]

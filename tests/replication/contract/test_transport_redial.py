@@ -42,14 +42,14 @@ async def test_an_unexpected_error_is_reported_and_the_member_dials_again(monkey
     reported, bug = [], RuntimeError("a bug")
     asyncio.get_running_loop().set_exception_handler(lambda _, one: reported.append(one))
 
-    def fail_once(_greeting):
+    def fail_once(_handshake):
         monkeypatch.undo()
         raise bug
 
     with reserved_ports(2) as found:
         ports = dict(zip("ab", found, strict=True))
         a, b = Member("a", ports), Member("b", ports)
-        monkeypatch.setattr(a.greeter, "answered", fail_once)
+        monkeypatch.setattr(a.policy, "answered", fail_once)
         async with opened(a, b):
             await until(lambda: a.connected == ["b"], "a link")
     assert [report["exception"] for report in reported] == [bug]

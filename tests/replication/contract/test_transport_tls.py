@@ -21,7 +21,7 @@ from link_ends import HELLO, READ, Member, Stranger, linked, opened
 from support.waiting import until
 
 from rendezvous_raft.replication.raft.links import connections
-from rendezvous_raft.replication.raft.links.messages import GREETING_BYTES_MAX, encode_frame
+from rendezvous_raft.replication.raft.links.messages import HANDSHAKE_BYTES_MAX, encode_frame
 from rendezvous_raft.replication.raft.links.tcp import STRANGERS_MAX
 from rendezvous_raft.replication.raft.links.tls import LinkTls
 from rendezvous_raft.tls.credentials import CredentialFiles, Credentials
@@ -144,7 +144,7 @@ async def test_who_is_no_other_member_is_not_heard(
 
 
 @on_both_loops
-async def test_who_lies_in_its_greeting_is_not_heard(
+async def test_who_lies_in_its_handshake_is_not_heard(
     keyring: Keyring, ports: dict[str, int]
 ) -> None:
     """A member of the cluster, in the name of another member."""
@@ -158,7 +158,7 @@ async def test_who_lies_in_its_greeting_is_not_heard(
 
 
 @on_both_loops
-async def test_who_answers_in_the_place_of_another_gets_no_greeting(
+async def test_who_answers_in_the_place_of_another_gets_no_handshake(
     keyring: Keyring, ports: dict[str, int]
 ) -> None:
     """The member c has taken the address of b, and says that it is b."""
@@ -367,8 +367,8 @@ async def test_broken_files_leave_those_before_in_force(
 NONSENSE = [
     b"\xff" * 64,
     b"GET / HTTP/1.1\r\n\r\n",
-    (GREETING_BYTES_MAX + 1).to_bytes(4, "big"),
-    encode_frame({**HELLO, "padding": bytes(GREETING_BYTES_MAX)}),
+    (HANDSHAKE_BYTES_MAX + 1).to_bytes(4, "big"),
+    encode_frame({**HELLO, "padding": bytes(HANDSHAKE_BYTES_MAX)}),
     encode_frame(READ),
 ]
 
@@ -391,25 +391,25 @@ async def test_nonsense_within_tls_ends_the_connection(
         assert await stranger.is_cut_off()
     assert a.received == []
     assert a.links.refusals == 2
-    assert a.why("b")  # by its name, once it has greeted
+    assert a.why("b")  # by its name, after its handshake
 
 
 @on_both_loops
 async def test_who_does_not_shake_hands_is_cut_off(
     keyring: Keyring, ports: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "GREETING_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 0.05)
     async with opened(Member("a", ports, tls=keyring.link_tls("a"))):
         assert await (await Stranger.connect(ports)).is_cut_off()
 
 
 @on_both_loops
-async def test_who_does_not_greet_is_cut_off(
+async def test_who_sends_no_handshake_is_cut_off(
     keyring: Keyring, ports: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = Member("a", ports, tls=keyring.link_tls("a"))
     async with opened(a):
-        monkeypatch.setattr(connections, "GREETING_TIMEOUT_S", 1.0)  # also for the handshake
+        monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 1.0)  # also for TLS
         context = dialer(keyring.issue("b"), keyring.authority_file)
         assert await (await Stranger.connect(ports, context)).is_cut_off()
     assert "no handshake within" in a.why("127.0.0.1")

@@ -18,7 +18,7 @@ from chaos.simulation.two_histories import TwoHistories
 from chaos.simulation.world import World
 from rendezvous_raft.replication.raft.founding import Founding
 from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
-from rendezvous_raft.replication.raft.links.greetings import Greeting
+from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.log.directory import BASE
 from rendezvous_raft.replication.raft.log.metadata import Epoch
 from rendezvous_raft.replication.raft.rules.journal import Journal
@@ -96,11 +96,11 @@ def new_directories_vote(patch: pytest.MonkeyPatch) -> None:
     """A new directory takes part in the cluster that answers, although nobody let it in."""
     original = Founding.hear
 
-    def hear(self: Any, greeting: Greeting) -> None:
-        if greeting.is_member and greeting.identity:
-            self._finish(replace(self._listed, identity=greeting.identity), self._birth)
+    def hear(self: Any, handshake: Handshake) -> None:
+        if handshake.is_member and handshake.identity:
+            self._finish(replace(self._listed, identity=handshake.identity), self._birth)
         else:
-            original(self, greeting)
+            original(self, handshake)
 
     patch.setattr(Founding, "hear", hear)
 
@@ -128,12 +128,12 @@ def a_cluster_is_founded_in_one_round(patch: pytest.MonkeyPatch) -> None:
 
 def epochs_are_stored_after_the_welcome(patch: pytest.MonkeyPatch) -> None:
     """A caller is welcome before its epoch is on disk."""
-    original = Gatekeeper.admit
+    original = Gatekeeper.check_caller
 
-    def admit(self: Any, caller: Greeting) -> int | None:
+    def check_caller(self: Any, caller: Handshake) -> int | None:
         return None if original(self, caller) is None else 0
 
-    patch.setattr(Gatekeeper, "admit", admit)
+    patch.setattr(Gatekeeper, "check_caller", check_caller)
 
 
 def only_the_counter_of_an_epoch_counts(patch: pytest.MonkeyPatch) -> None:
@@ -145,7 +145,7 @@ def one_of_two_members_checks_its_callers(patch: pytest.MonkeyPatch) -> None:
     """Of two members, only the one with the lower name checks that they are of one cluster."""
     identity, log = Gatekeeper._check_identity, Gatekeeper._check_belongs
 
-    def check(self: Any, caller: Greeting) -> None:
+    def check(self: Any, caller: Handshake) -> None:
         if self._member.name < caller.name:
             identity(self, caller)
             log(self, caller)

@@ -1,9 +1,9 @@
-"""One TCP connection between two members: TLS, greeting, frames.
+"""One TCP connection between two members: TLS, handshake, frames.
 
 Each connection carries messages in one direction, from the member that dialed. The other side only
-answers the greeting (`greetings.py`). TLS comes first. Then the dialer sends its greeting with the
-cluster, its own name and the name that it expects at the other end. With TLS, the certificates must
-confirm both names.
+answers the handshake (`handshakes.py`). TLS comes first. Then the dialer sends its handshake with
+the cluster, its own name and the name that it expects at the other end. With TLS, the certificates
+must confirm both names.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 from rendezvous_raft.replication.raft.links import wire
 from rendezvous_raft.replication.raft.links.messages import (
     FRAME_BYTES_MAX,
-    GREETING_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
     Frame,
     FrameError,
     FrameReader,
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from rendezvous_raft.replication.raft.links.tls import LinkTls  # plain links need no TLS
 
-GREETING_TIMEOUT_S = 3.0
+HANDSHAKE_TIMEOUT_S = 3.0
 """From the first packet of a connection to the answer, including TLS."""
 ANSWER_BYTES_MAX = 4096
 INVITATION_BYTES_MAX = 64 * 1024
@@ -63,24 +63,24 @@ class Outbound(asyncio.Protocol):
         host: str,
         port: int,
         tls: LinkTls | None,
-        greeting: wire.Handshake,
+        handshake: wire.HandshakeMessage,
         *,
         silence_s: float,
     ) -> Frame:
-        """Connects, checks who answers, sends the greeting, and returns the answer.
+        """Connects, checks who answers, sends the handshake, and returns the answer.
 
         Raises:
             OSError: the address cannot be reached, or one side refused the other's certificate.
             TimeoutError: there was no answer in time.
             FrameError: another member answered, or the peer closed the connection.
         """
-        async with asyncio.timeout(GREETING_TIMEOUT_S):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await self._connect(host, port, tls, silence_s)
             if self._transport is None or self.closed.done():
                 raise ConnectionResetError  # uvloop raises RuntimeError for a write after the end
-            if tls is not None and (name := tls.peer_of(self._transport)) != greeting["to"]:
-                raise FrameError(f"{name!r} answers at {host}, not {greeting['to']!r}")
-            self._transport.write(encode_frame(greeting))
+            if tls is not None and (name := tls.peer_of(self._transport)) != handshake["to"]:
+                raise FrameError(f"{name!r} answers at {host}, not {handshake['to']!r}")
+            self._transport.write(encode_frame(handshake))
             return await self.answer
 
     async def _connect(self, host: str, port: int, tls: LinkTls | None, silence_s: float) -> None:
@@ -100,7 +100,7 @@ class Outbound(asyncio.Protocol):
         configure_tcp(tcp, silence_s)
         # TCP and TLS are opened in two steps, because `waiting_bytes` needs both transports.
         self._transport = await loop.start_tls(
-            tcp, self, tls.dialing(), ssl_handshake_timeout=GREETING_TIMEOUT_S
+            tcp, self, tls.dialing(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
         )
 
     def data_received(self, data: bytes) -> None:
@@ -118,7 +118,7 @@ class Outbound(asyncio.Protocol):
         """Handles the end of the connection, from whichever side."""
         self._tcp = self._transport = None
         if not self.answer.done():
-            # With TLS 1.3, a peer refuses this node's certificate only after the handshake.
+            # With TLS 1.3, a peer refuses this node's certificate only after the TLS handshake.
             refused = FrameError("the peer refused the handshake")
             self.answer.set_exception(exc or refused)
             self.answer.exception()  # `dial` may have given up already
@@ -172,21 +172,21 @@ class Listener(Protocol):
         """Notes a new connection. Its caller is a stranger until it is admitted."""
         ...
 
-    def greeted(self, inbound: Inbound, greeting: Frame, certified: str | None) -> None:
-        """Answers a greeting with `welcome`, `note` or `refuse` of the connection, now or later.
+    def handle_handshake(self, inbound: Inbound, handshake: Frame, certified: str | None) -> None:
+        """Answers a handshake with `welcome`, `note` or `refuse` of the connection, now or later.
 
         Args:
             inbound: the connection.
-            greeting: its first message.
+            handshake: its first message.
             certified: the member that the caller's certificate names; None without TLS.
 
         Raises:
-            FrameError: the greeting is invalid.
+            FrameError: the handshake is invalid.
         """
         ...
 
     def invited(self, message: Frame) -> None:
-        """Handles what follows a greeting that was noted. Raises `FrameError` if it is invalid."""
+        """Handles what follows a handshake that was noted. Raises `FrameError` if it is invalid."""
         ...
 
     def received(self, sender: str, message: Frame) -> None:
@@ -205,8 +205,8 @@ class Listener(Protocol):
 class BeforeTls(asyncio.Protocol):
     """A connection that another member opened to this one, before the TLS handshake.
 
-    `create_server` with TLS would report a connection only after the handshake. Callers that never
-    finish one could then take every descriptor of the process.
+    `create_server` with TLS would report a connection only after the TLS handshake. Callers that
+    never finish one could then take every descriptor of the process.
     """
 
     def __init__(self, listener: Listener, tls: LinkTls) -> None:
@@ -233,26 +233,26 @@ class Inbound(asyncio.Protocol):
         self.peer_address = "?"
         self._listener = listener
         # An unknown caller must not be able to make this node buffer much.
-        self._reader = FrameReader(GREETING_BYTES_MAX)
+        self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
         self._certified: str | None = None
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._has_greeted = False
+        self._has_handshake = False
         self._is_noted = False
         self._tcp: socket.socket | None = None
         """The accepted connection until the TLS handshake begins."""
-        self.handshake: asyncio.Task[None] | None = None
+        self.tls_handshake: asyncio.Task[None] | None = None
         """The TLS handshake, if there is one."""
 
     @property
     def has_closed(self) -> bool:
-        """Whether the connection has ended. Valid once its caller has greeted."""
+        """Whether the connection has ended. Valid after the caller's handshake."""
         return self._transport is None
 
     def start_tls(self, tcp: socket.socket, context: ssl.SSLContext) -> None:
         """Starts the TLS handshake on an accepted connection."""
         self._tcp = tcp
-        self.handshake = asyncio.get_running_loop().create_task(self._shake_hands(tcp, context))
+        self.tls_handshake = asyncio.get_running_loop().create_task(self._shake_hands(tcp, context))
         self._listener.arrived(self)
 
     async def _shake_hands(self, tcp: socket.socket, context: ssl.SSLContext) -> None:
@@ -262,21 +262,21 @@ class Inbound(asyncio.Protocol):
                 lambda: self,
                 tcp,
                 ssl=context,
-                ssl_handshake_timeout=GREETING_TIMEOUT_S,
-                ssl_shutdown_timeout=GREETING_TIMEOUT_S,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+                ssl_shutdown_timeout=HANDSHAKE_TIMEOUT_S,
             )
         except OSError:
             self._listener.inbound_closed(self)  # a caller without a certificate is no member
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Starts to wait for the greeting, after the TLS handshake."""
+        """Starts to wait for the caller's `hello`, after the TLS handshake."""
         self._transport = cast("asyncio.Transport", transport)
         self.peer_address = _address_of(transport)
         self._listener.arrived(self)
         if self._transport is None:
             return  # this node has stopped listening
         configure_tcp(self._transport, self._listener.silence_s)
-        self._timer = asyncio.get_running_loop().call_later(GREETING_TIMEOUT_S, self._timed_out)
+        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_TIMEOUT_S, self._timed_out)
         if self._listener.tls is not None:
             try:
                 self._certified = self._listener.tls.peer_of(transport)
@@ -295,10 +295,10 @@ class Inbound(asyncio.Protocol):
         if self._is_noted:
             self.abort()
         elif self.sender is None:
-            self.refuse(f"no handshake within {GREETING_TIMEOUT_S:g} s")
+            self.refuse(f"no handshake within {HANDSHAKE_TIMEOUT_S:g} s")
 
     def data_received(self, data: bytes) -> None:
-        """Handles the greeting, then messages."""
+        """Handles the handshake, then messages."""
         if self._transport is None:
             return  # the caller was refused, for example because of its certificate
         try:
@@ -310,11 +310,11 @@ class Inbound(asyncio.Protocol):
                 elif self._is_noted:
                     self._listener.invited(message)
                     self._reader.frame_bytes_max = 0  # nothing follows an invitation
-                elif self._has_greeted:
+                elif self._has_handshake:
                     raise FrameError("the caller did not wait for the answer to its handshake")
                 else:
-                    self._has_greeted = True
-                    self._listener.greeted(self, message, self._certified)
+                    self._has_handshake = True
+                    self._listener.handle_handshake(self, message, self._certified)
         except FrameError as error:
             self.refuse(str(error))
 
@@ -325,21 +325,23 @@ class Inbound(asyncio.Protocol):
             self._timer.cancel()
         self._listener.inbound_closed(self)
 
-    def welcome(self, sender: str, answer: wire.Handshake) -> None:
-        """Answers the greeting, and accepts messages from now on."""
+    def welcome(self, sender: str, answer: wire.HandshakeMessage) -> None:
+        """Answers the handshake, and accepts messages from now on."""
         if self._transport is not None:
             self.sender = sender
             self._reader.frame_bytes_max = FRAME_BYTES_MAX
             self._transport.write(encode_frame(answer))
 
-    def note(self, answer: wire.Handshake) -> None:
-        """Answers the greeting, and accepts only an invitation. The caller closes."""
+    def note(self, answer: wire.HandshakeMessage) -> None:
+        """Answers the handshake, and accepts only an invitation. The caller closes."""
         if self._transport is not None:
             self._is_noted = True
             self._reader.frame_bytes_max = INVITATION_BYTES_MAX
             self._transport.write(encode_frame(answer))
 
-    def refuse(self, reason: str, answer: wire.Handshake | wire.WrongMachine | None = None) -> None:
+    def refuse(
+        self, reason: str, answer: wire.HandshakeMessage | wire.WrongMachine | None = None
+    ) -> None:
         """Closes the connection, after the answer if there is one."""
         transport, self._transport = self._transport, None
         if transport is None:
@@ -353,8 +355,8 @@ class Inbound(asyncio.Protocol):
 
     def abort(self) -> None:
         """Closes the connection at once."""
-        if self.handshake is not None:
-            self.handshake.cancel()
+        if self.tls_handshake is not None:
+            self.tls_handshake.cancel()
         if self._tcp is not None:
             self._tcp.close()
         transport, self._transport = self._transport, None
@@ -402,7 +404,7 @@ def problem_at(address: str, error: Exception) -> str:
     """Returns why a peer could not be reached at this address, for operators."""
     match error:
         case TimeoutError():
-            reason = f"no answer within {GREETING_TIMEOUT_S:g} s"
+            reason = f"no answer within {HANDSHAKE_TIMEOUT_S:g} s"
         case ConnectionRefusedError():
             reason = "connection refused"
         case ConnectionResetError():

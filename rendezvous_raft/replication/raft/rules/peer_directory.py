@@ -33,7 +33,7 @@ class PeerDirectory:
         """One for each connected node."""
         self._identity_readers: dict[NodeName, None] = {}
 
-    def greeted(self, peer: NodeName, birth: Birth, command_version: int) -> None:
+    def record_handshake(self, peer: NodeName, birth: Birth, command_version: int) -> None:
         """Records the handshake of a peer."""
         self.births[peer] = birth
         self._command_versions[peer] = command_version

@@ -1,6 +1,6 @@
-"""Greetings: what two nodes tell each other when a connection opens.
+"""The handshake: what two nodes tell each other when a connection opens, after any TLS handshake.
 
-The node that dialed sends a `hello`. The other one answers with its own greeting:
+The node that dialed sends a `hello`. The other one answers with its own handshake:
 
 - `welcome`: the caller may send messages on this connection;
 - `noted`: the caller, or the answering node, has no seat in the cluster yet. The connection ends;
@@ -9,7 +9,7 @@ The node that dialed sends a `hello`. The other one answers with its own greetin
 A member that hears from a new directory to which its cluster gave a seat sends an `invitation` with
 the members of the cluster after `noted`.
 
-Versions before the cluster identity answer with an empty `welcome`, and ignore what a greeting
+Versions before the cluster identity answer with an empty `welcome`, and ignore what a handshake
 contains besides their own fields.
 """
 
@@ -30,13 +30,13 @@ from rendezvous_raft.replication.raft.links.messages import (
 from rendezvous_raft.replication.raft.log.metadata import NO_EPOCH, UNNAMED, Birth, Epoch
 from rendezvous_raft.tls.protection import Protection
 
-GREETING_VERSION = 1
+HANDSHAKE_VERSION = 1
 NOT_LISTED = -1
-"""The value of `Greeting.seat` if the receiver is no member."""
+"""The value of `Handshake.seat` if the receiver is no member."""
 _FIELDS = wire.fields_of(wire.Introduction, required=True)
 _NEWER_FIELDS = wire.fields_of(wire.IdentityFields, required=True)
 """Fields that versions before the cluster identity do not know."""
-_OPTIONAL_FIELDS = wire.fields_of(wire.Handshake, required=False)
+_OPTIONAL_FIELDS = wire.fields_of(wire.HandshakeMessage, required=False)
 _INVITATION_FIELDS = wire.fields_of(wire.Invitation, required=True)
 _NUMBER_MAX = 2**64 - 1
 
@@ -46,8 +46,8 @@ class OtherMachine(FrameError):
 
 
 @dataclass(frozen=True, slots=True)
-class Greeting:
-    """What a node says about itself, and what it knows about the receiver."""
+class Handshake:
+    """One node's half of a handshake: who the node is, and what it knows about the receiver."""
 
     name: str
     address: str
@@ -91,45 +91,45 @@ class Greeting:
     """Why its protection falls short of the receiver's. The receiver fills this in."""
 
 
-def encode_greeting(
-    greeting: Greeting,
+def encode_handshake(
+    handshake: Handshake,
     *,
     cluster_id: str,
     receiver: str,
     kind: wire.HandshakeKind = "hello",
     machine: str = METADATA_STORE,
-) -> wire.Handshake:
-    """Returns a greeting as a message."""
+) -> wire.HandshakeMessage:
+    """Returns a handshake as a message."""
     cluster = cluster_fields(cluster_id, machine)
-    message: wire.Handshake = {
+    message: wire.HandshakeMessage = {
         "type": kind,
-        "version": GREETING_VERSION,
+        "version": HANDSHAKE_VERSION,
         "cluster": cluster["cluster"],
         "to": receiver,
-        "from": greeting.name,
-        "address": greeting.address,
-        "incarnation": greeting.birth.incarnation,
-        "founding": greeting.birth.founding,
-        "answering": greeting.answering,
-        "commands": greeting.command_version,
-        "state_bytes_max": greeting.state_bytes_max,
-        "identity": greeting.identity,
-        "is_member": greeting.is_member,
-        "leader_term": greeting.leader_term,
-        "epoch": greeting.epoch,
-        "seat": greeting.seat,
-        "heard": (greeting.heard[0], *greeting.heard[1]),
-        "listed": greeting.listed,
-        "absent": greeting.absent,
-        "proposal": greeting.proposal,
+        "from": handshake.name,
+        "address": handshake.address,
+        "incarnation": handshake.birth.incarnation,
+        "founding": handshake.birth.founding,
+        "answering": handshake.answering,
+        "commands": handshake.command_version,
+        "state_bytes_max": handshake.state_bytes_max,
+        "identity": handshake.identity,
+        "is_member": handshake.is_member,
+        "leader_term": handshake.leader_term,
+        "epoch": handshake.epoch,
+        "seat": handshake.seat,
+        "heard": (handshake.heard[0], *handshake.heard[1]),
+        "listed": handshake.listed,
+        "absent": handshake.absent,
+        "proposal": handshake.proposal,
     }
     if machine != METADATA_STORE:
         message["machine"] = cluster["machine"]
-    if greeting.expiry:
-        message["expiry"] = greeting.expiry
-    if greeting.protection:
-        # Without names and `cluster_id`, because a greeting must fit into a kilobyte.
-        message["protection"] = astuple(greeting.protection)[1:]
+    if handshake.expiry:
+        message["expiry"] = handshake.expiry
+    if handshake.protection:
+        # Without names and `cluster_id`, because a handshake must fit into a kilobyte.
+        message["protection"] = astuple(handshake.protection)[1:]
     return message
 
 
@@ -138,23 +138,23 @@ def knows_identities(frame: Frame) -> bool:
     return "identity" in frame
 
 
-def decode_greeting(
+def decode_handshake(
     frame: Frame,
     *,
     cluster_id: str,
     receiver: str,
     kind: wire.HandshakeKind = "hello",
     machine: str = METADATA_STORE,
-) -> Greeting:
-    """Reads a greeting.
+) -> Handshake:
+    """Reads a handshake.
 
     Raises:
-        FrameError: the message is not such a greeting, or is for another cluster or member.
+        FrameError: the message is not such a handshake, or is for another cluster or member.
         OtherMachine: it is from another kind of state machine.
     """
     if (other := frame.get("machine", METADATA_STORE)) != machine:
         raise OtherMachine(f"the peer {other_machine(other, machine)}")
-    expected = (kind, GREETING_VERSION, cluster_fields(cluster_id, machine)["cluster"], receiver)
+    expected = (kind, HANDSHAKE_VERSION, cluster_fields(cluster_id, machine)["cluster"], receiver)
     found = tuple(frame.get(key) for key in ("type", "version", "cluster", "to"))
     if found != expected:
         raise FrameError(f"the handshake contains {found!r}, expected {expected!r}")
@@ -168,7 +168,7 @@ def decode_greeting(
         split_address(address)
     except ValueError:
         raise FrameError(f"{name!r} sent the invalid address {address!r:.100}") from None
-    old = Greeting(
+    old = Handshake(
         name,
         address,
         Birth(message["incarnation"], founding=message["founding"]),
@@ -178,14 +178,14 @@ def decode_greeting(
     )
     if not knows_identities(frame):
         return old
-    greeting = _with_newer_fields(old, message)
+    handshake = _with_newer_fields(old, message)
     protection: Sequence[object] | None = message.get("protection")
     if protection is None:
-        return greeting
-    return replace(greeting, protection=_read_protection(cluster_id, protection))
+        return handshake
+    return replace(handshake, protection=_read_protection(cluster_id, protection))
 
 
-def check_handshake(frame: Frame) -> wire.Handshake:
+def check_handshake(frame: Frame) -> wire.HandshakeMessage:
     """Returns a frame as a handshake. It has the `IdentityFields` only if it `knows_identities`.
 
     Raises:
@@ -195,7 +195,7 @@ def check_handshake(frame: Frame) -> wire.Handshake:
     for key, kind in (required | _OPTIONAL_FIELDS).items():
         if key in required or key in frame:
             _check_field(key, frame.get(key), kind)
-    return cast("wire.Handshake", frame)
+    return cast("wire.HandshakeMessage", frame)
 
 
 def _read_protection(cluster_id: str, fields: object) -> Protection:
@@ -218,7 +218,7 @@ def _read_protection(cluster_id: str, fields: object) -> Protection:
     raise FrameError(f"the handshake contains {fields!r:.100} for 'protection'")
 
 
-def _with_newer_fields(greeting: Greeting, message: wire.IdentityFields) -> Greeting:
+def _with_newer_fields(handshake: Handshake, message: wire.IdentityFields) -> Handshake:
     epoch, heard = message["epoch"], message["heard"]
     if len(epoch) != 2 or len(heard) != 3:
         raise FrameError(f"the handshake contains the epochs {epoch!r} and {heard!r}")
@@ -227,10 +227,10 @@ def _with_newer_fields(greeting: Greeting, message: wire.IdentityFields) -> Gree
     expiry: Sequence[int] = message.get("expiry", [])
     for number in expiry:
         _check_field("expiry", number, int)
-    return Greeting(
-        greeting.name,
-        greeting.address,
-        greeting.birth,
+    return Handshake(
+        handshake.name,
+        handshake.address,
+        handshake.birth,
         identity=message["identity"],
         is_member=message["is_member"],
         leader_term=message["leader_term"],
@@ -240,8 +240,8 @@ def _with_newer_fields(greeting: Greeting, message: wire.IdentityFields) -> Gree
         listed=message["listed"],
         absent=message["absent"],
         proposal=message["proposal"],
-        answering=greeting.answering,
-        command_version=greeting.command_version,
+        answering=handshake.answering,
+        command_version=handshake.command_version,
         state_bytes_max=message["state_bytes_max"],
         expiry=tuple(expiry),
     )

@@ -1,4 +1,4 @@
-"""Greetings between nodes, of this version and of versions before the cluster identity."""
+"""Handshakes between nodes, of this version and of versions before the cluster identity."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from rendezvous_raft.protocol.limits import EXPIRY_LIMITS, LIMIT_RANGES
-from rendezvous_raft.replication.raft.links.greetings import (
+from rendezvous_raft.replication.raft.links.handshakes import (
     NOT_LISTED,
-    Greeting,
-    decode_greeting,
+    Handshake,
+    decode_handshake,
     decode_invitation,
-    encode_greeting,
+    encode_handshake,
     encode_invitation,
 )
 from rendezvous_raft.replication.raft.links.messages import (
-    GREETING_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
     FrameError,
     FrameReader,
     encode_frame,
@@ -26,7 +26,7 @@ from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch
 from rendezvous_raft.tls.protection import Protection
 
 NUMBER_MAX = 2**64 - 1
-GREETING = Greeting(
+HANDSHAKE = Handshake(
     name="b",
     address="10.0.2.10:7602",
     birth=Birth(7, founding=False),
@@ -61,24 +61,24 @@ OF_OLDER_VERSION: dict[str, Any] = {
 """What versions before the cluster identity send, and what they require."""
 
 
-def received(greeting: Greeting = GREETING, *, kind: str = "hello") -> dict[str, Any]:
-    """Returns a greeting for `a` as it arrives there."""
-    message = encode_greeting(greeting, cluster_id="rendezvous", receiver="a", kind=kind)
-    (arrived,) = FrameReader(GREETING_BYTES_MAX).feed(encode_frame(message))
+def received(handshake: Handshake = HANDSHAKE, *, kind: str = "hello") -> dict[str, Any]:
+    """Returns a handshake for `a` as it arrives there."""
+    message = encode_handshake(handshake, cluster_id="rendezvous", receiver="a", kind=kind)
+    (arrived,) = FrameReader(HANDSHAKE_BYTES_MAX).feed(encode_frame(message))
     return arrived
 
 
-def read(message: dict[str, Any], *, kind: str = "hello") -> Greeting:
-    return decode_greeting(message, cluster_id="rendezvous", receiver="a", kind=kind)
+def read(message: dict[str, Any], *, kind: str = "hello") -> Handshake:
+    return decode_handshake(message, cluster_id="rendezvous", receiver="a", kind=kind)
 
 
 @pytest.mark.parametrize("kind", ["hello", "welcome", "noted", "refused"])
-def test_a_greeting_arrives_as_it_was_sent(kind: str) -> None:
-    default = Greeting("b", "b:1")
-    for field in fields(Greeting):
+def test_a_handshake_arrives_as_it_was_sent(kind: str) -> None:
+    default = Handshake("b", "b:1")
+    for field in fields(Handshake):
         if field.name not in ("name", "address", "knows_identities", "weakness"):
-            assert getattr(GREETING, field.name) != getattr(default, field.name), field.name
-    assert read(received(kind=kind), kind=kind) == GREETING
+            assert getattr(HANDSHAKE, field.name) != getattr(default, field.name), field.name
+    assert read(received(kind=kind), kind=kind) == HANDSHAKE
     assert read(received(default, kind=kind), kind=kind) == default
 
 
@@ -124,15 +124,15 @@ def test_a_field_that_is_missing_is_refused(key: str) -> None:
         ({"address": "b:65536"}, "invalid address"),
     ],
 )
-def test_a_greeting_for_somebody_else_is_refused(changed: dict[str, Any], error: str) -> None:
+def test_a_handshake_for_somebody_else_is_refused(changed: dict[str, Any], error: str) -> None:
     with pytest.raises(FrameError, match=error):
         read({**received(), **changed})
 
 
-def test_the_longest_greeting_fits() -> None:
+def test_the_longest_handshake_fits() -> None:
     """Settings allow names of 64 characters. A host name in DNS has at most 253."""
     number = NUMBER_MAX
-    longest = Greeting(
+    longest = Handshake(
         name="b" * 64,
         address=f"{'h' * 253}:65535",
         birth=Birth(number),
@@ -150,15 +150,15 @@ def test_the_longest_greeting_fits() -> None:
             "c" * 64, True, True, True, "enforce", True, number, "d" * 8, ("client", "monitor")
         ),
     )
-    message = encode_greeting(longest, cluster_id="c" * 64, receiver="a" * 64, kind="refused")
-    (arrived,) = FrameReader(GREETING_BYTES_MAX).feed(encode_frame(message))
-    found = decode_greeting(arrived, cluster_id="c" * 64, receiver="a" * 64, kind="refused")
+    message = encode_handshake(longest, cluster_id="c" * 64, receiver="a" * 64, kind="refused")
+    (arrived,) = FrameReader(HANDSHAKE_BYTES_MAX).feed(encode_frame(message))
+    found = decode_handshake(arrived, cluster_id="c" * 64, receiver="a" * 64, kind="refused")
     assert found == longest
 
 
-def test_greetings_of_older_versions_are_read() -> None:
-    greeting = read(OF_OLDER_VERSION)
-    assert greeting == Greeting(
+def test_handshakes_of_older_versions_are_read() -> None:
+    handshake = read(OF_OLDER_VERSION)
+    assert handshake == Handshake(
         "b",
         "10.0.2.10:7602",
         Birth(7, founding=False),
@@ -166,12 +166,12 @@ def test_greetings_of_older_versions_are_read() -> None:
         command_version=14,
         knows_identities=False,
     )
-    assert greeting.is_member, "older versions know no directories without a seat"
+    assert handshake.is_member, "older versions know no directories without a seat"
     first = {key: value for key, value in OF_OLDER_VERSION.items() if key != "commands"}
     assert read(first).command_version == 1
 
 
-def test_older_versions_can_read_a_greeting() -> None:
+def test_older_versions_can_read_a_handshake() -> None:
     """They require their own fields, and ignore all others."""
     message = received()
     assert {key: message[key] for key in OF_OLDER_VERSION} == OF_OLDER_VERSION
