@@ -140,12 +140,12 @@ def _could_win(candidate: View, views: Mapping[str, View]) -> bool:
     votes = [
         name
         for name in membership.voters()
-        if _has_seat(views[name], membership) and _log_end(views[name]) <= _log_end(candidate)
+        if _is_admitted(views[name], membership) and _log_end(views[name]) <= _log_end(candidate)
     ]
     return candidate.name in votes and 2 * len(votes) > len(membership.voters())
 
 
-def _has_seat(view: View, membership: Membership) -> bool:
+def _is_admitted(view: View, membership: Membership) -> bool:
     member = membership.find(view.name)
     return member is not None and member.incarnation == view.durable.birth.incarnation
 
@@ -163,9 +163,9 @@ def _check_election(leader: View, views: Mapping[str, View]) -> None:
         for name in membership.voters()
         if (views[name].written.term, views[name].written.voted_for) == (leader.term, leader.name)
         or views[name].term > leader.term
-        or not _has_seat(views[name], membership)
+        or not _is_admitted(views[name], membership)
     ]
-    is_voter = leader.name in votes and _has_seat(leader, membership)
+    is_voter = leader.name in votes and _is_admitted(leader, membership)
     if not is_voter or 2 * len(votes) <= len(membership.voters()):
         raise Violation(
             ELECTION_SAFETY, f"{leader.name} leads term {leader.term} without a majority of votes"
@@ -181,7 +181,9 @@ def _check_leader(leader: View, views: Mapping[str, View], committed: Log) -> No
         )
     for name, index in leader.match_indexes:
         follower = views[name]
-        is_bound = follower.durable.term <= leader.term and _has_seat(follower, leader.membership)
+        is_bound = follower.durable.term <= leader.term and _is_admitted(
+            follower, leader.membership
+        )
         if is_bound and follower.durable.log[:index] != log[:index]:
             raise Violation(
                 BOOKKEEPING,

@@ -223,7 +223,7 @@ class Member:
         self._raft.propose_membership(membership)
 
     def admit(self, name: str) -> None:
-        """Lets a new directory ask for a member's seat. The old directory may still be running."""
+        """Lets a new directory ask to join as a member. The old directory may still be running."""
         _require(self._raft.why_no_change() is None)
         self._raft.asked_to_join(NodeName(name), NEW_DIRECTORY.incarnation, "")
         self._now_s = self._raft.timers.election_min_s  # the leader waits for the old directory
@@ -304,7 +304,7 @@ class Member:
 
     diverged = halt
 
-    def lost_seat(self, reason: str) -> None:
+    def lost_membership(self, reason: str) -> None:
         """See `Host`. A deposed leader may take a new directory for an old copy of the first.
 
         The directory then takes no more steps, which the search covers by not choosing any.

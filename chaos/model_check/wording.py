@@ -11,7 +11,7 @@ from chaos.model_check.models import Model
 from rendezvous_raft.replication.raft.log.payloads import COMMANDS, MEMBERSHIP, decode_membership
 
 _EVENTS = {
-    "admit": "gives the seat of {} to a new data directory",
+    "admit": "admits a new data directory for {}",
     "campaign": "times out and starts an election",
     "compact": "takes a snapshot and discards the log before it",
     "fill_or_free": "runs out of disk space, or has space again",

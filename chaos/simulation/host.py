@@ -226,13 +226,13 @@ class Process:
     """The node on top of the engine; None if the clients use the engine directly."""
     is_open: bool = False
     member: Any = None
-    """The Raft member that the judge knows. A directory without a seat has none."""
+    """The Raft member that the judge knows. Only an admitted directory has one."""
     revision: int = 0
     """The newest revision that callers could read."""
 
     @property
     def raft(self) -> Any:
-        """Returns the Raft member, or None if the directory has no seat now."""
+        """Returns the Raft member, or None if the directory is not admitted now."""
         engine = self.engine
         return engine._raft if engine._running else None  # noqa: SLF001 (the simulator inspects it)
 
@@ -544,7 +544,7 @@ class Host:
         if base > 1:
             env.judge.restored(self.record, base, process.engine._replica.machine)  # noqa: SLF001
 
-    def _lost_seat(self, process: Process) -> None:
+    def _lost_membership(self, process: Process) -> None:
         """Handles that the engine gave its directory a new number. It kept the log."""
         process.member = None
         self.record = NodeRecord(
@@ -765,7 +765,7 @@ class Host:
                 f"{self.name} shows callers revision {process.revision} after {before}",
             )
         if process.is_member and process.member is not process.raft:
-            self._lost_seat(process)
+            self._lost_membership(process)
         if process.raft is None:
             return
         if not process.is_member:

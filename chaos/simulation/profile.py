@@ -196,7 +196,7 @@ def _with_accidents(profile: Profile, rng: random.Random) -> Profile:
         return profile
     kinds = rng.sample(IDENTITY_FAULTS, rng.choice((1, 1, 2)))
     if "move_address" in kinds:
-        # A directory without data joins whichever cluster answers and has a free seat.
+        # A directory without data joins whichever cluster answers and lists its name.
         kinds = ["move_address"]
         profile = replace(profile, faults=tuple(f for f in profile.faults if f != "rejoin"))
     if "first_starts" in kinds:

@@ -37,7 +37,7 @@ class TwoHistories(World):
         self.stopped: list[Host] = []
         """The members that say at the end that they have diverged."""
         self.copy_is_older = rng.random() < 0.25
-        """Whether the witnesses know a later epoch, so that the copy loses its seat to them."""
+        """Whether the witnesses know a later epoch, so that the copy loses its membership."""
 
     def run(self) -> Report:
         """Runs the simulation and returns the report."""

@@ -25,7 +25,7 @@ class MemberConfig:
     """Where its HTTP port is; shown in the status."""
     standing: Standing = Standing.VOTER
     incarnation: int = 0
-    """The number of the data directory that holds the member's seat; 0 if it is not known yet.
+    """The number of the only data directory that may act as the member; 0 if it is not known yet.
     Another directory with the same name does not know the member's earlier votes."""
 
 

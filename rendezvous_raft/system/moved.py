@@ -38,6 +38,7 @@ _PLACES = {
     "devcluster.stores.dev": "devcluster.store",
     "replicate": "interceptor",
     "replication.raft.links.greetings": "replication.raft.links.handshakes",
+    "replication.raft.seat": "replication.raft.local_membership",
     "scaling": "admin.scaling",
 }
 """Where a module or package is today. A module that was split has several places."""

@@ -33,7 +33,7 @@ def remove(bench: RaftBench, name: str) -> None:
     bench.settle()
 
 
-def seat(bench: RaftBench, name: str, of: str) -> MemberConfig:
+def config_at(bench: RaftBench, name: str, of: str) -> MemberConfig:
     """Returns how `name` lists the member `of`."""
     member = bench[name].raft.membership.find(of)
     assert member is not None

@@ -38,7 +38,7 @@ def with_non_voters(*names: str) -> Membership:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One machine: its directory, the cluster in which it has a seat, and what it has heard."""
+    """One machine: its directory, the cluster that has admitted it, and what it has heard."""
 
     number: int
     members: Membership | None = None
@@ -108,7 +108,7 @@ class Search:
         return self._handshakes[index, number]
 
     def after_hearing(self, index: int, number: int, speaker: int, other: int) -> int:
-        """Returns the node after it heard another one, which also invites it if it has a seat."""
+        """Returns the node after it heard another one, which also invites it if it is admitted."""
         key = (index, number, speaker, other)
         if key not in self._heard:
             node, members = self.nodes[number], self.nodes[other].members
@@ -117,8 +117,8 @@ class Search:
             node = replace(node, heard=heard)
             if node.members is None:
                 newcomer = Newcomer(index, node, self._listed)
-                seat = None if members is None else members.find(NAMES[index])
-                if members is not None and seat is not None and seat.incarnation == node.number:
+                named = None if members is None else members.find(NAMES[index])
+                if members is not None and named is not None and named.incarnation == node.number:
                     newcomer.founding.invited(encode_membership(members))
                 node = replace(node, members=newcomer.joined)
             self._heard[key] = self.number_of(node)
@@ -148,8 +148,8 @@ class Search:
             for name, node in zip(NAMES, nodes, strict=True)
             if node.members is not None
             and name in voters
-            and (seat := node.members.find(name)) is not None
-            and seat.incarnation == node.number
+            and (named := node.members.find(name)) is not None
+            and named.incarnation == node.number
         ]
         return frozenset(each for each in holding if 2 * holding.count(each) > len(voters))
 
@@ -246,7 +246,7 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
         ([new(2, "n2", listed=5)], "n2 lists other members than this node"),
         ([new(2, "n2", birth=Birth(2, founding=False))], "n2 only joins an existing cluster"),
         (
-            [new(2, "n2", is_member=True, identity=255, seat=-1)],
+            [new(2, "n2", is_member=True, identity=255, receiver_directory=-1)],
             "n2 belongs to cluster 00000000000000ff, which does not list n1; run `rendezvous clus",
         ),
         (
@@ -259,7 +259,7 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
         ),
         (
             # n2 has founded the cluster a moment before n1.
-            [new(2, "n2", is_member=True, identity=255, seat=1)],
+            [new(2, "n2", is_member=True, identity=255, receiver_directory=1)],
             "n2 belongs to cluster 00000000000000ff, and invites n1",
         ),
         (
@@ -358,7 +358,9 @@ def test_an_operator_needs_a_majority_of_the_voters() -> None:
 
 def test_advice_to_a_waiting_node_knows_non_voters() -> None:
     member = new(2, "n2", is_member=True, identity=255)
-    unlisted = Newcomer(0, Node(1, heard=(replace(member, seat=-1),)), with_non_voters("n1"))
+    unlisted = Newcomer(
+        0, Node(1, heard=(replace(member, receiver_directory=-1),)), with_non_voters("n1")
+    )
     assert unlisted.founding.why_waiting().endswith(" --non-voter`")
     emptied = Newcomer(0, Node(1, heard=(member,)), with_non_voters("n2"))
     assert "only 0 of 2 voters have its data" in emptied.founding.why_waiting()

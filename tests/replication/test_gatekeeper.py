@@ -43,7 +43,7 @@ def gatekeeper_of(bench: RaftBench, store: DurableLog) -> Gatekeeper:
         run=1,
         limits=SharedLimits(NodeName("n1"), NodeLimits()),
         state_bytes=lambda: 0,
-        lost_seat=pytest.fail,
+        lost_membership=pytest.fail,
         call=lambda: None,
     )
 
@@ -70,7 +70,7 @@ def test_only_the_latest_unknown_directories_are_remembered(
     assert [number for number, _ in store.metadata.heard] == [*numbers][-MEMBERS_MAX:]
 
 
-def test_a_follower_makes_a_member_that_is_added_again_ask_for_its_seat(store: DurableLog) -> None:
+def test_a_follower_makes_a_member_that_is_added_again_ask_to_join(store: DurableLog) -> None:
     bench = RaftBench("n1", "n2", "n3")
     bench.elect("n2")
     bench.cut_between("n2", "n3")
@@ -82,7 +82,7 @@ def test_a_follower_makes_a_member_that_is_added_again_ask_for_its_seat(store: D
     store.amend(identity=IDENTITY)
     gatekeeper, disconnected = gatekeeper_of(bench, store), []
     for expected in ([], ["n3"]):
-        gatekeeper.review_unseated(lambda name, _reason: disconnected.append(name))
+        gatekeeper.review_unadmitted(lambda name, _reason: disconnected.append(name))
         assert disconnected == expected
         bench.clock.advance(bench.timers.election_max_s)
 
@@ -94,7 +94,7 @@ def test_only_a_leader_is_welcome_while_its_earlier_directory_seems_connected(
     bench.elect("n3")
     gatekeeper, caller = (
         gatekeeper_of(bench, store),
-        replace(handshake("n2", NEW_DIRECTORY, 1), seat=1),
+        replace(handshake("n2", NEW_DIRECTORY, 1), receiver_directory=1),
     )
     with pytest.raises(FrameError, match="another data directory is in use for n2"):
         gatekeeper.check_caller(caller)

@@ -34,7 +34,7 @@ HANDSHAKE = Handshake(
     is_member=False,
     leader_term=3,
     epoch=Epoch(4, 5),
-    seat=6,
+    receiver_directory=6,
     heard=(8, Epoch(9, 10)),
     listed=11,
     absent=12,
@@ -83,7 +83,7 @@ def test_a_handshake_arrives_as_it_was_sent(kind: str) -> None:
 
 
 def test_a_node_that_is_not_listed_learns_it() -> None:
-    assert read({**received(), "seat": NOT_LISTED}).seat == NOT_LISTED
+    assert read({**received(), "seat": NOT_LISTED}).receiver_directory == NOT_LISTED
 
 
 @pytest.mark.parametrize("value", [None, 1, "x", {}, ["x", 1], [1, -1], [1, True]])
@@ -139,7 +139,7 @@ def test_the_longest_handshake_fits() -> None:
         identity=number,
         leader_term=number,
         epoch=Epoch(number, number),
-        seat=number,
+        receiver_directory=number,
         heard=(number, Epoch(number, number)),
         listed=number,
         absent=number,
@@ -166,7 +166,7 @@ def test_handshakes_of_older_versions_are_read() -> None:
         command_version=14,
         knows_identities=False,
     )
-    assert handshake.is_member, "older versions know no directories without a seat"
+    assert handshake.is_member, "in older versions, every directory is a member"
     first = {key: value for key, value in OF_OLDER_VERSION.items() if key != "commands"}
     assert read(first).command_version == 1
 

@@ -9,7 +9,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from bench_members import add, agreed, agreed_among, cluster, newcomer, remove, seat, standing
+from bench_members import add, agreed, agreed_among, cluster, config_at, newcomer, remove, standing
 
 from chaos.benches.raft_bench import Letter, RaftBench
 from chaos.benches.virtual_time import advance, in_virtual_time, settle
@@ -36,7 +36,7 @@ def test_a_newcomer_catches_up_before_it_votes(bench: RaftBench) -> None:
     add(bench, "d")
     assert agreed(bench).voters() == ("a", "b", "c")
     bench.begin_anew("d", 44)
-    assert not bench["d"].has_seat
+    assert not bench["d"].is_admitted
     bench.live(3)
     assert agreed(bench).voters() == ("a", "b", "c", "d")
     assert bench["d"].applied == bench["a"].applied
@@ -326,10 +326,10 @@ def test_a_new_leader_records_the_addresses_that_it_heard_as_a_follower(bench: R
     bench["c"].raft.knows_identities(NodeName("b"))
     bench["c"].raft.send_presence(NodeName("b"), new, 7)
     bench.live(1)
-    assert seat(bench, "a", "c").raft_address == "c:1"
+    assert config_at(bench, "a", "c").raft_address == "c:1"
     bench.elect("b")
     bench.live(1)
-    assert seat(bench, "a", "c").raft_address == "moved:1"
+    assert config_at(bench, "a", "c").raft_address == "moved:1"
 
 
 def test_a_member_that_is_added_again_is_where_the_operator_says(bench: RaftBench) -> None:
@@ -344,13 +344,13 @@ def test_a_member_that_is_added_again_is_where_the_operator_says(bench: RaftBenc
     lost = MemberConfig(NodeName("c"), Region("eu"), "new:1", standing=Standing.JOINING)
     leader.propose_membership(leader.membership.with_member(lost))
     bench.live(1)
-    assert seat(bench, "a", "c").raft_address == "new:1"
+    assert config_at(bench, "a", "c").raft_address == "new:1"
 
 
-def test_one_that_nobody_added_gets_no_seat(bench: RaftBench) -> None:
+def test_one_that_nobody_added_is_not_admitted(bench: RaftBench) -> None:
     bench.begin_anew("d", 44)
     bench.live(3)
-    assert not bench["d"].has_seat
+    assert not bench["d"].is_admitted
     assert agreed_among(bench, "a", "b", "c").voters() == ("a", "b", "c")
 
 
@@ -413,7 +413,7 @@ def test_a_member_that_only_its_own_machine_reaches_gets_no_other(
     """Otherwise the new member would wait forever for the answers of this one."""
     bench = cluster("a")
     leader = bench["a"].raft
-    local = replace(seat(bench, "a", "a"), raft_address="127.0.0.1:7602")
+    local = replace(config_at(bench, "a", "a"), raft_address="127.0.0.1:7602")
     leader.propose_membership(leader.membership.with_member(local))
     new = AddMember(MemberConfig(NodeName("d"), Region("eu"), address))
     if is_refused:

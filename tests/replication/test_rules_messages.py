@@ -106,7 +106,7 @@ def test_a_request_to_join_is_passed_on_only_once(bench, receiver, requests):
     assert bench[receiver].raft.join_requests == requests
 
 
-def test_a_request_to_join_or_a_member_without_a_seat_is_work_for_the_leader(bench):
+def test_a_request_to_join_or_an_unadmitted_member_is_work_for_the_leader(bench):
     raft = bench["a"].raft
     assert not raft.has_member_work
     raft.asked_to_join("c", 9, "")
@@ -319,7 +319,7 @@ def test_the_first_entry_is_common_to_all_histories():
         ({"match": 2, "match_term": 2}, False),
     ],
 )
-def test_a_follower_that_lacks_what_it_acknowledged_gives_up_its_seat(
+def test_a_follower_that_lacks_what_it_acknowledged_gives_up_its_membership(
     follower, fields, is_old_copy
 ):
     follower.raft.receive("c", message("append", 2, prev_index=4, **fields))

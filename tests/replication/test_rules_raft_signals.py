@@ -229,7 +229,9 @@ def test_among_five_a_follower_gets_its_read_index_after_a_round():
         ("c", 1, 9, (True, 0)),
     ],
 )
-def test_only_the_leader_denies_a_seat_while_it_lives(bench, sender, after_s, known, expected):
+def test_only_the_leader_denies_a_membership_while_it_lives(
+    bench, sender, after_s, known, expected
+):
     bench.clock.advance(after_s)
     (member := bench["b"]).raft.receive(sender, {"type": "not_member", "term": 1, "known": known})
     assert (bool(member.lost), member.told_not_member) == expected
@@ -237,7 +239,7 @@ def test_only_the_leader_denies_a_seat_while_it_lives(bench, sender, after_s, kn
 
 def test_what_a_peer_has_said_ends_with_its_connection(bench):
     raft, addresses = bench["a"].raft, Addresses("b:1", "b:2", "b:3")
-    seat = raft.membership.find("b")
+    named = raft.membership.find("b")
     bench["b"].raft.knows_identities("a")
     bench["b"].raft.send_presence("a", addresses, 4)
     raft.receive("b", bench.take("presence")[0].message)
@@ -246,12 +248,12 @@ def test_what_a_peer_has_said_ends_with_its_connection(bench):
         4,
         True,
     )
-    assert raft.directory.hears_seat_of(seat)
-    assert not raft.directory.hears_seat_of(replace(seat, incarnation=9))
+    assert raft.directory.hears_admitted(named)
+    assert not raft.directory.hears_admitted(replace(named, incarnation=9))
     raft.peer_lost("b")
     assert not any(
         [
-            raft.directory.hears_seat_of(seat),
+            raft.directory.hears_admitted(named),
             raft.directory.reads_identities("b"),
             "b" in raft.directory.addresses,
         ]
@@ -299,7 +301,7 @@ def test_a_transfer_holds_the_log_until_it_stalls_or_is_abandoned(bench):
     assert raft.needed_after() == 5
 
 
-def test_a_member_that_has_sent_no_handshake_yet_is_taken_to_hold_its_seat(bench):
+def test_a_member_that_has_sent_no_handshake_yet_counts_as_admitted(bench):
     (raft := bench["a"].raft).directory.births.clear()
     assert raft.is_reachable("b")
 

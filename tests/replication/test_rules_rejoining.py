@@ -6,7 +6,7 @@ No promise that was forgotten may count (F11), and nobody may be left outside.
 from __future__ import annotations
 
 import pytest
-from bench_members import add, agreed, agreed_among, cluster, seat, standing
+from bench_members import add, agreed, agreed_among, cluster, config_at, standing
 
 from chaos.benches.raft_bench import NEW_NUMBER, Letter, RaftBench
 from rendezvous_raft import errors
@@ -27,7 +27,7 @@ def test_who_lost_its_files_comes_back_without_a_vote_and_gets_it_again(bench: R
     bench.propose("a", b"x")
     bench.settle()
     bench.begin_anew("c", 33)
-    assert not bench["c"].has_seat
+    assert not bench["c"].is_admitted
     seen: list[Standing | None] = []
     for _ in range(60):
         bench.advance(bench.timers.heartbeat_s)
@@ -94,8 +94,8 @@ def test_one_whose_admission_was_overwritten_asks_again() -> None:
     bench.settle()
     bench.clock.advance(bench.timers.election_min_s + 0.01)
     bench.settle()
-    assert seat(bench, "a", "c").incarnation == 33
-    assert not bench["c"].has_seat
+    assert config_at(bench, "a", "c").incarnation == 33
+    assert not bench["c"].is_admitted
     bench.cut("a")
     bench.elect("b")
     bench.propose("b", b"x")
@@ -174,8 +174,8 @@ def test_one_that_was_let_in_votes_though_its_log_does_not_tell_yet(bench: RaftB
     assert agreed(bench).voters() == ("a", "b", "c")
 
 
-def test_a_replaced_directory_that_returns_gives_up_the_seat(bench: RaftBench) -> None:
-    """Somebody puts back the old disk of c, whose seat the new one has."""
+def test_a_replaced_directory_that_returns_gives_up_its_membership(bench: RaftBench) -> None:
+    """Somebody puts back the old disk of c, which the new one has replaced."""
     old = bench["c"].store.after_crash()
     bench.begin_anew("c", 33)
     bench.live(3)
@@ -183,7 +183,7 @@ def test_a_replaced_directory_that_returns_gives_up_the_seat(bench: RaftBench) -
     assert bench["c"].raft.birth.incarnation == 3
     bench.live(3)
     assert bench["c"].lost is not None
-    assert seat(bench, "a", "c").incarnation == bench["c"].raft.birth.incarnation >= NEW_NUMBER
+    assert config_at(bench, "a", "c").incarnation == bench["c"].raft.birth.incarnation >= NEW_NUMBER
     assert agreed(bench).voters() == ("a", "b", "c")
 
 
@@ -200,7 +200,7 @@ def test_votes_of_a_replaced_directory_do_not_count(bench: RaftBench) -> None:
     assert bench.leaders() == []
 
 
-def test_an_old_leader_does_not_take_the_seat_of_a_directory(bench: RaftBench) -> None:
+def test_an_old_leader_does_not_end_the_membership_of_a_directory(bench: RaftBench) -> None:
     """Its process was paused when c got a new directory. It still knows the number of the old."""
     claim = {"type": "not_member", "term": bench["a"].raft.term, "known": 3}
     bench.elect("b")
@@ -211,7 +211,9 @@ def test_an_old_leader_does_not_take_the_seat_of_a_directory(bench: RaftBench) -
     assert bench["c"].raft.is_voter
 
 
-def test_an_old_copy_of_a_directory_gives_up_its_seat_and_keeps_its_log(bench: RaftBench) -> None:
+def test_an_old_copy_of_a_directory_gives_up_its_membership_and_keeps_its_log(
+    bench: RaftBench,
+) -> None:
     """The leader knows which entries c acknowledged. The copy is older than the last one."""
     bench.propose("a", b"x")
     bench.settle()
@@ -221,7 +223,7 @@ def test_an_old_copy_of_a_directory_gives_up_its_seat_and_keeps_its_log(bench: R
     bench.start("c", copy)
     bench.settle()
     assert "the data directory is an old copy" in (bench["c"].lost or "")
-    assert not bench["c"].has_seat
+    assert not bench["c"].is_admitted
     assert [payload[1:] for payload, *_ in bench["c"].store.recovered().entries][-1] == b"x"
     bench.live(3)
     assert agreed(bench).voters() == ("a", "b", "c")

@@ -7,7 +7,7 @@ is safe and every member can read it.
 from __future__ import annotations
 
 import pytest
-from bench_members import agreed, seat
+from bench_members import agreed, config_at
 
 from chaos.benches.raft_bench import RaftBench
 from rendezvous_raft.types import NodeName
@@ -65,13 +65,13 @@ def test_a_new_directory_counts_for_nothing_before_it_is_let_in(bench: RaftBench
         upgraded(bench, name)
     bench.elect("a")
     bench.live(0.2)
-    assert seat(bench, "a", "c").incarnation == 0
+    assert config_at(bench, "a", "c").incarnation == 0
     bench.cut("b")
     bench.begin_anew("c", 33)
     bench.heal_between("a", "c")
     bench.propose("a", b"x")
     bench.settle()
-    assert not bench["c"].has_seat
+    assert not bench["c"].is_admitted
     assert bench["a"].applied == []
     bench.heal()
     for name in ("a", "b"):

@@ -1,4 +1,4 @@
-"""How a data directory without a seat founds a cluster, or gets into one.
+"""How a new data directory founds a cluster, or joins an existing one.
 
 A new directory knows its random number, and the names in its settings. It exchanges handshakes with
 all of these nodes, and so learns what they know. There are two ways out:
@@ -9,7 +9,7 @@ all of these nodes, and so learns what they know. There are two ways out:
   shows the same identity. With fewer members, or without the second round, one emptied directory
   would be enough to found a second cluster beside living data. `tests/replication/test_founding.py`
   tries every order of events.
-- *A cluster gives it a seat.* The leader learns the number of the directory from a handshake,
+- *An existing cluster admits it.* The leader learns the number of the directory from a handshake,
   writes it into the membership, and a member sends the new members as an invitation.
 
 Until then the node neither votes nor stores an entry: there is no Raft member at all.
@@ -38,7 +38,9 @@ from rendezvous_raft.types import NodeName, Standing
 
 
 class Founding:
-    """A data directory that holds no seat. Implements `links.port.HandshakePolicy`.
+    """Decides from handshakes when a directory that is not admitted yet becomes a member.
+
+    It implements `links.port.HandshakePolicy` until then. `Gatekeeper` takes over afterwards.
 
     Args:
         member: this node, as others reach it.
@@ -49,9 +51,9 @@ class Founding:
         epoch: this run of the directory.
         problem_with: returns why a member cannot be reached, or None.
         has_news: called when this node has something new to say to the others.
-        joined: called with the members when this directory got a seat. They contain the identity of
-            the cluster, and the number of this directory. Returns whether that is on disk; if not,
-            the next handshake tries again.
+        joined: called with the members when this directory is admitted. They contain the identity
+            of the cluster, and the number of this directory. Returns whether that is on disk; if
+            not, the next handshake tries again.
         command_version: the highest version of commands that this node can apply.
         state_bytes_max: how large the state may get on this node.
     """
@@ -95,7 +97,7 @@ class Founding:
 
     def handshake_for(self, receiver: NodeName, directory: int = 0) -> Handshake:
         """See `HandshakePolicy.handshake_for`."""
-        del receiver, directory  # a node without a seat knows nothing about others
+        del receiver, directory  # only a member knows the directories of others
         founders = self._founders()
         return Handshake(
             self._member.name,
@@ -112,7 +114,7 @@ class Founding:
         )
 
     def check_caller(self, caller: Handshake) -> None:
-        """Notes a handshake. No caller may say anything else to a node without a seat.
+        """Notes a handshake. A node that is not admitted accepts no Raft messages.
 
         Another cluster may still dial this address, for an earlier node of the same name. So a
         member only counts when it answers where the settings say.
@@ -137,7 +139,7 @@ class Founding:
             self._has_news()
 
     def invited(self, membership: bytes) -> None:
-        """Takes the seat that a cluster gave to this directory. Raises `FrameError`."""
+        """Joins the cluster that has admitted this directory. Raises `FrameError`."""
         try:
             members = decode_membership(membership)
         except MembershipError as error:
@@ -177,7 +179,7 @@ class Founding:
         for member in self._listed.members:
             handshake = self._heard.get(member.name)
             if member.name in absent:
-                # It keeps its seat in the majority, so two halves cannot found a cluster each.
+                # It still counts for the quorum, so two halves cannot found a cluster each.
                 founders = founders.with_member(member)
             elif handshake is not None and self._can_found_with(handshake):
                 number, address = handshake.birth.incarnation, handshake.address
@@ -318,7 +320,7 @@ class Founding:
                 f" {self._identity:016x}; to join, run `rendezvous server rejoin`, which keeps the"
                 " old files"
             )
-        if all(handshake.seat == NOT_LISTED for handshake in members):
+        if all(handshake.receiver_directory == NOT_LISTED for handshake in members):
             own = self._member
             return (
                 f"{one.name} belongs to {cluster}, which does not list {name}; run `rendezvous"
@@ -326,7 +328,11 @@ class Founding:
                 f" --grpc-address {own.grpc_address} --http-address {own.http_address}"
                 f"{' --non-voter' if own.standing is Standing.NON_VOTER else ''}`"
             )
-        held = [g.name for g in members if g.seat not in (0, NOT_LISTED, self._birth.incarnation)]
+        held = [
+            g.name
+            for g in members
+            if g.receiver_directory not in (0, NOT_LISTED, self._birth.incarnation)
+        ]
         voters = len(self._voters)
         with_data = sum(g.name in self._voters or g.name not in self._names for g in members)
         if held and 2 * with_data > voters:
@@ -335,7 +341,7 @@ class Founding:
                 " admits this directory when the other one stops. Check that no copy of"
                 f" {name} runs elsewhere"
             )
-        inviting = [g.name for g in members if g.seat == self._birth.incarnation]
+        inviting = [g.name for g in members if g.receiver_directory == self._birth.incarnation]
         if inviting:
             return f"{inviting[0]} belongs to {cluster}, and invites {name}"
         if 2 * with_data <= voters:

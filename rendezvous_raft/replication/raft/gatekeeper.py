@@ -6,11 +6,11 @@ not count as what they were:
 
 - an old copy of a directory, which has forgotten what the original promised;
 - a clone, which runs beside the original;
-- a directory whose seat another one has taken over.
+- a directory that the leader has replaced by another one.
 
 The first two are recognised by their `Epoch`. Every member remembers on disk the newest epoch that
 it heard from each directory, and refuses an older run. A directory that learns that it is one of
-these gives up its seat, and asks to be let in again (`founding.py`).
+these gives up its membership, and asks to be let in again (`founding.py`).
 
 A caller that the membership does not name may be a leader that this member has not heard of yet
 (thesis 4.1). Its certificate and the identity of the cluster do not prove that: a node that was
@@ -18,8 +18,8 @@ never added can have a certificate, and the identity is no secret. Such a caller
 number of this member's data directory. The number is in the log of the cluster, and members tell it
 only to each other.
 
-A directory gets no seat through a member whose TLS, roles or revocation are stronger than its own
-(`tls/protection.py`). A directory that has a seat keeps it, so that operators can change these
+A directory is not admitted through a member whose TLS, roles or revocation are stronger than its
+own (`tls/protection.py`). An admitted directory stays a member, so that operators can change these
 settings one node at a time. The same holds for a node with too little memory for the state.
 """
 
@@ -49,7 +49,8 @@ class Gatekeeper:
         run: the random id of this process.
         limits: the limits of this node and of its cluster.
         state_bytes: returns the estimated memory of the state.
-        lost_seat: called with the reason when this directory must not act as the member any more.
+        lost_membership: called with the reason when this directory must not act as the member any
+            more.
         call: dials the unconnected peers now, so that a new directory gets its invitation.
     """
 
@@ -62,7 +63,7 @@ class Gatekeeper:
         run: int,
         limits: SharedLimits,
         state_bytes: Callable[[], int],
-        lost_seat: Callable[[str], None],
+        lost_membership: Callable[[str], None],
         call: Callable[[], None],
     ) -> None:
         self._member = member
@@ -71,12 +72,12 @@ class Gatekeeper:
         self._run = run
         self._limits = limits
         self._state_bytes = state_bytes
-        self._lost_seat = lost_seat
+        self._lost_membership = lost_membership
         self._call = call
         self._heard_at = 0
         """The position of the last change of the epochs that were heard."""
-        self._unseated: list[NodeName] = []
-        """The members that were connected without a seat at the last review."""
+        self._unadmitted: list[NodeName] = []
+        """The members that were connected but not admitted at the last review."""
         self._review_due_s = 0.0
 
     @property
@@ -92,11 +93,11 @@ class Gatekeeper:
         """See `HandshakePolicy.handshake_for`."""
         metadata, raft = self._store.metadata, self._raft
         leads = raft.is_leader and raft.has_committed_in_term
-        # `seat` also shows that this node has the log, so it must be the newest number there. Only
-        # a leader must be certain, because the receiver may give up its seat.
+        # The receiver's number also proves that this node has the log, so it must be the newest
+        # one. Only a leader must be certain, because the receiver may give up its membership.
         member = (self._committed() if leads else raft.membership).find(receiver)
-        seat = NOT_LISTED if member is None else member.incarnation
-        known = directory or max(seat, 0)
+        receiver_directory = NOT_LISTED if member is None else member.incarnation
+        known = directory or max(receiver_directory, 0)
         return Handshake(
             self._member.name,
             self._member.raft_address,
@@ -104,7 +105,7 @@ class Gatekeeper:
             identity=metadata.identity,
             leader_term=raft.term if leads else 0,
             epoch=Epoch(metadata.epoch, self._run),
-            seat=seat,
+            receiver_directory=receiver_directory,
             heard=(known, dict(metadata.heard).get(known, NO_EPOCH)),
             command_version=raft.host.command_version,
             state_bytes_max=self._limits.own.state_bytes_max,
@@ -149,14 +150,14 @@ class Gatekeeper:
         return None
 
     def invited(self, membership: bytes) -> None:
-        """Refuses an invitation: this directory has a seat."""
+        """Refuses an invitation: this directory is admitted."""
         del membership
         raise FrameError("this node is a member already")
 
-    # Directories without a seat
+    # Directories that are not admitted
 
     def _invitation_for(self, peer: Handshake) -> bytes | None:
-        """Returns the members if the cluster gave a seat to the directory of `peer`."""
+        """Returns the members if the cluster has admitted the directory of `peer`."""
         committed = self._committed()
         member = committed.find(peer.name)
         if not committed.identity or member is None:
@@ -165,34 +166,35 @@ class Gatekeeper:
         return encode_membership(committed) if is_named else None
 
     def _let_leader_know(self, peer: Handshake) -> None:
-        """Passes on that a directory asks for a seat. Raises `FrameError` if it may have none."""
+        """Passes a directory's request to join on. Raises `FrameError` if it may not join."""
         if peer.identity in (0, self._identity):
             if peer.weakness:
                 raise FrameError(f"{peer.weakness}; correct its settings and restart it")
-            # A caller with a seat may be a leader that this member has not heard of yet.
+            # An admitted caller may be a leader that this member has not heard of yet.
             too_small = self._limits.why_too_small(peer, self._state_bytes())
             if too_small and not peer.is_member:
                 raise FrameError(too_small)
             self._raft.asked_to_join(NodeName(peer.name), peer.birth.incarnation, peer.address)
 
-    def review_unseated(self, refuse: Callable[[NodeName, str], None]) -> None:
-        """Ends the connections of added members whose directories get no seat. Call it often.
+    def review_unadmitted(self, refuse: Callable[[NodeName, str], None]) -> None:
+        """Ends the connections of added members that are still not admitted. Call it often.
 
         A removed member may stay connected until an operator adds it again. If its log does not
-        name the leader, only a follower can ask for its seat, and a follower asks only during a
-        handshake. So the member has to connect again, and also whenever that request was lost.
+        name the leader, only a follower can ask the leader to admit it, and a follower asks only
+        during a handshake. So the member has to connect again, and also whenever that request was
+        lost.
         """
         raft = self._raft
         if raft.clock() < self._review_due_s:
             return
         self._review_due_s = raft.clock() + raft.timers.election_max_s
-        earlier, self._unseated = self._unseated, []
+        earlier, self._unadmitted = self._unadmitted, []
         if not self._identity or raft.leader is None or raft.lag.catching_up:
             return
         for member in raft.membership.members:
             is_added = not member.incarnation and member.standing is not Standing.VOTER
             if is_added and member.name in raft.directory.births and member.name != raft.leader:
-                self._unseated.append(member.name)
+                self._unadmitted.append(member.name)
                 if member.name in earlier:
                     refuse(
                         member.name, f"{member.name} is not admitted yet, and must connect again"
@@ -209,7 +211,7 @@ class Gatekeeper:
         if peer.identity and self._identity:
             return peer.identity == self._identity
         if peer.identity:
-            return peer.seat == self._store.metadata.birth.incarnation
+            return peer.receiver_directory == self._store.metadata.birth.incarnation
         member = self._raft.membership.find(peer.name)
         return not self._identity or (
             member is not None and member.incarnation == peer.birth.incarnation
@@ -223,15 +225,15 @@ class Gatekeeper:
             )
 
     def _check_belongs(self, caller: Handshake) -> None:
-        """Raises `FrameError` unless a caller holds a seat, or shows that it has the log."""
+        """Raises `FrameError` unless a caller is admitted, or shows that it has the log."""
         number = caller.birth.incarnation
         member = self._raft.membership.find(caller.name)
-        has_log = caller.seat == self._store.metadata.birth.incarnation
+        has_log = caller.receiver_directory == self._store.metadata.birth.incarnation
         if member is not None and member.incarnation != number:
-            # A current leader holds its seat, whatever the log of this node says. The connection
+            # A current leader is admitted, whatever the log of this node says. The connection
             # of the earlier directory may be half-open.
             leads = has_log and caller.leader_term >= self._raft.term > 0
-            if member.incarnation and self._raft.directory.hears_seat_of(member) and not leads:
+            if member.incarnation and self._raft.directory.hears_admitted(member) and not leads:
                 raise FrameError(f"another data directory is in use for {caller.name}")
             if member.incarnation or member.standing is not Standing.VOTER:
                 self._let_leader_know(caller)
@@ -245,22 +247,22 @@ class Gatekeeper:
             )
 
     def _learn_of_itself(self, peer: Handshake) -> None:
-        """Gives up the seat if a member shows that this directory does not hold it."""
+        """Gives up the membership if a peer shows that this directory is outdated or replaced."""
         metadata = self._store.metadata
         self._raft.check_term(peer.leader_term)
         number, heard = peer.heard
         own = Epoch(metadata.epoch, self._run)
         if number == metadata.birth.incarnation and own.is_outdated_by(heard):
-            self._lost_seat(
+            self._lost_membership(
                 f"{peer.name} has heard from a later run of this data directory; it is an old copy,"
                 " or a copy of it is in use"
             )
         elif (
-            # A leader of an earlier term may not know yet who holds the seat now.
+            # A leader of an earlier term may not know yet which directory is admitted now.
             peer.leader_term >= self._raft.term > 0
-            and peer.seat not in (NOT_LISTED, 0, metadata.birth.incarnation)
+            and peer.receiver_directory not in (NOT_LISTED, 0, metadata.birth.incarnation)
         ):
-            self._lost_seat(f"another data directory is in use for {self._member.name}")
+            self._lost_membership(f"another data directory is in use for {self._member.name}")
 
     def _remember(self, number: int, epoch: Epoch, name: str) -> int:
         """Stores a new epoch of a directory.

@@ -20,7 +20,7 @@ from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.types import NodeName, Standing
 
 SAME_SIZE = 0.9
-"""A node with this share of the cluster's limit always gets a seat. Equal machines derive slightly
+"""A node with this share of the cluster's limit is always admitted. Equal machines derive slightly
 different limits, and an operator must be able to replace one while the state is full."""
 _NAMES = ("state_bytes_max", *EXPIRY_LIMITS)
 
@@ -69,7 +69,7 @@ class SharedLimits:
         self.state_bytes_max = size.value if size else self.own.state_bytes_max
 
     def why_too_small(self, peer: Handshake, state_bytes: int) -> str | None:
-        """Returns why a node must get no seat while the state has this size, or None."""
+        """Returns why a node must not be admitted while the state has this size, or None."""
         if peer.state_bytes_max >= min(state_bytes, SAME_SIZE * self.state_bytes_max):
             return None
         return (

@@ -192,7 +192,7 @@ async def test_a_wait_stays_blocked_while_its_node_replays_the_log_to_rejoin(clu
     wait = asyncio.create_task(follower.wait(Freshness(Consistency.SESSION, applied.revision)))
     await until(lambda: follower.node.statistics().waits_in_progress == 1, "a blocked wait")
 
-    engine.lost_seat("a member has heard from a copy of this data directory")
+    engine.lost_membership("a member has heard from a copy of this data directory")
     later = await leader.propose(opening("other", RequestId("r2")), deadline_s=soon_s())
     await engine.wait_applied(later.revision, deadline_s=soon_s())
 

@@ -17,7 +17,7 @@ from rendezvous_raft import errors
 from rendezvous_raft.protocol.limits import NodeLimits, RaftTimers
 from rendezvous_raft.protocol.membership import AddMember, MemberConfig, RemoveMember
 from rendezvous_raft.replication.observer import SilentEngineObserver
-from rendezvous_raft.replication.raft import seat
+from rendezvous_raft.replication.raft import local_membership
 from rendezvous_raft.replication.raft.engine import RaftReplicator
 from rendezvous_raft.replication.raft.log.files import Closeable, RealFiles
 from rendezvous_raft.replication.raft.log.metadata import Owner
@@ -298,7 +298,7 @@ async def test_an_old_copy_of_a_directory_gives_up_its_vote_and_comes_back(
     shutil.rmtree(cluster.directory_of(name))
     (tmp_path / "copy").rename(cluster.directory_of(name))
     back = await cluster.restart(name)
-    monkeypatch.setattr(seat, "REOPEN_PAUSE_S", 0)
+    monkeypatch.setattr(local_membership, "REOPEN_PAUSE_S", 0)
     shortages = [OSError(errno.EMFILE, "Too many open files")] * refusals
 
     def lock(path: Path) -> Closeable:
@@ -306,7 +306,7 @@ async def test_an_old_copy_of_a_directory_gives_up_its_vote_and_comes_back(
             raise shortages.pop()
         return RealFiles().lock(path)
 
-    monkeypatch.setattr(back._seat._storage.files, "lock", lock)
+    monkeypatch.setattr(back._local_membership._storage.files, "lock", lock)
     await until(lambda: back._store.metadata.birth.incarnation != number, "another number")
     await until(lambda: back.status().waiting is None and back._raft.is_voter, "its vote")
     await cluster.converged()

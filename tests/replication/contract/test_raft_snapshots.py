@@ -153,7 +153,7 @@ async def test_a_node_of_an_older_version_does_not_start(tmp_path: Path) -> None
         problem = f"the cluster uses commands of version {COMMAND_VERSION + 1}, but this software"
         with pytest.raises(StorageError, match=problem):
             await cluster.start("n1")
-        (found,) = verify_directory(engine._seat._storage.data_dir, STORE).problems
+        (found,) = verify_directory(engine._local_membership._storage.data_dir, STORE).problems
         assert problem in found.problem
 
 

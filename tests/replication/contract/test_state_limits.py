@@ -81,7 +81,7 @@ async def test_small_limits_count_only_while_a_majority_has_them(tmp_path: Path)
 
 
 @pytest.mark.slow
-async def test_a_node_gets_no_seat_until_it_can_hold_the_state(tmp_path, monkeypatch) -> None:
+async def test_a_node_is_not_admitted_until_it_can_hold_the_state(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(MetadataStore, "size_bytes", lambda *_: 2_000)  # stands in for requests
     async with raft_cluster(tmp_path, size=1, spare_ports=1) as cluster:
         leader, cluster._limits = await cluster.leader(), SMALL

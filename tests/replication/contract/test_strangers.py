@@ -54,7 +54,7 @@ async def say_hello(
     return stranger, await stranger.hear()
 
 
-async def test_one_that_was_never_added_changes_no_term_and_takes_no_seat(
+async def test_one_that_was_never_added_changes_no_term_and_is_not_admitted(
     cluster: RaftCluster,
 ) -> None:
     assert cluster.keyring is not None
@@ -99,7 +99,7 @@ async def test_a_follower_that_was_away_follows_a_leader_that_it_does_not_know(
         member = MemberConfig(name, Region("eu"), address, standing=Standing.JOINING)
         await change(cluster, AddMember(member))
         joined = await cluster.start_newcomer(member)
-        await until(lambda joined=joined: joined.status().waiting is None, "its seat")
+        await until(lambda joined=joined: joined.status().waiting is None, "its admission")
         await until(lambda joined=joined: joined._raft.is_voter, "its vote")
     for member in cluster.members:
         if member.name != away:

@@ -19,12 +19,12 @@ from chaos.simulation.world import World
 from rendezvous_raft.replication.raft.founding import Founding
 from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
 from rendezvous_raft.replication.raft.links.handshakes import Handshake
+from rendezvous_raft.replication.raft.local_membership import LocalMembership
 from rendezvous_raft.replication.raft.log.directory import BASE
 from rendezvous_raft.replication.raft.log.metadata import Epoch
 from rendezvous_raft.replication.raft.rules.journal import Journal
 from rendezvous_raft.replication.raft.rules.peer_directory import PeerDirectory
 from rendezvous_raft.replication.raft.rules.raft import Raft
-from rendezvous_raft.replication.raft.seat import Seat
 from rendezvous_raft.replication.raft.snapshot_transfer import SnapshotPolicy
 from rendezvous_raft.replication.raft.tools import new_cluster
 from rendezvous_raft.replication.raft.tools.new_cluster import NewCluster, SavedState
@@ -156,7 +156,7 @@ def one_of_two_members_checks_its_callers(patch: pytest.MonkeyPatch) -> None:
 
 def an_empty_log_follows_the_settings(patch: pytest.MonkeyPatch) -> None:
     """After a restart, the settings decide who the members are until the log names some."""
-    original = Seat.restore
+    original = LocalMembership.restore
 
     def restore(self: Any, snapshots: Any) -> None:
         original(self, snapshots)
@@ -165,7 +165,7 @@ def an_empty_log_follows_the_settings(patch: pytest.MonkeyPatch) -> None:
         if members.identity and journal.base_index == BASE[0]:
             journal._memberships[0] = index, replace(self._listed, identity=members.identity)
 
-    patch.setattr(Seat, "restore", restore)
+    patch.setattr(LocalMembership, "restore", restore)
 
 
 def a_log_may_go_back(patch: pytest.MonkeyPatch) -> None:
@@ -185,7 +185,7 @@ def a_restart_forgets_what_was_committed(patch: pytest.MonkeyPatch) -> None:
 
 def every_directory_counts(patch: pytest.MonkeyPatch) -> None:
     """Messages count for a member although they come from another directory."""
-    patch.setattr(PeerDirectory, "holds_seat", lambda self, member: True)
+    patch.setattr(PeerDirectory, "is_admitted", lambda self, member: True)
 
 
 def a_recovered_cluster_keeps_its_identity(patch: pytest.MonkeyPatch) -> None:

@@ -122,7 +122,7 @@ def who_came_back_cannot_lead_those_who_were_away(patch: pytest.MonkeyPatch) -> 
 
     def accepts(self: Any, sender: NodeName, kind: str) -> bool:
         member = self.membership.find(sender)
-        if member is not None and not self.is_leader and not self.directory.holds_seat(member):
+        if member is not None and not self.is_leader and not self.directory.is_admitted(member):
             return kind in ("join", "not_member", "stale")
         return original(self, sender, kind)
 

@@ -89,7 +89,7 @@ def a_non_voter_counts_itself(patch):
 
 
 def a_new_directory_counts_for_the_lost_one(patch):
-    """The same patch, for a member that has lost its seat with its files."""
+    """The same patch, for a member that has lost its membership with its files."""
     a_non_voter_counts_itself(patch)
 
 

@@ -176,7 +176,7 @@ def test_one_that_was_removed_disturbs_nobody() -> None:
 @pytest.mark.parametrize("slow_by_s", [0.0, 0.07])
 @pytest.mark.parametrize("way", ["new", "added again", "emptied", "non-voter"])
 def test_a_member_gets_its_vote_while_nobody_writes(way, slow_by_s):
-    """With slow voters, the member has the whole log before the leader commits its seat."""
+    """With slow voters, the member has the whole log before its admission is committed."""
     for seed in range(4):
         with cluster(seed, spares=1, ends_well=False) as world:
             world.advance(2.0)

@@ -3,10 +3,11 @@
 The node that dialed sends a `hello`. The other one answers with its own handshake:
 
 - `welcome`: the caller may send messages on this connection;
-- `noted`: the caller, or the answering node, has no seat in the cluster yet. The connection ends;
+- `noted`: the caller, or the answering node, is not admitted to the cluster yet. The connection
+  ends;
 - `refused`, with the reason. The connection ends.
 
-A member that hears from a new directory to which its cluster gave a seat sends an `invitation` with
+A member that hears from a new directory that its cluster has admitted sends an `invitation` with
 the members of the cluster after `noted`.
 
 Versions before the cluster identity answer with an empty `welcome`, and ignore what a handshake
@@ -32,7 +33,7 @@ from rendezvous_raft.tls.protection import Protection
 
 HANDSHAKE_VERSION = 1
 NOT_LISTED = -1
-"""The value of `Handshake.seat` if the receiver is no member."""
+"""The value of `Handshake.receiver_directory` if the receiver is no member."""
 _FIELDS = wire.fields_of(wire.Introduction, required=True)
 _NEWER_FIELDS = wire.fields_of(wire.IdentityFields, required=True)
 """Fields that versions before the cluster identity do not know."""
@@ -57,15 +58,15 @@ class Handshake:
     identity: int = 0
     """The identity of its cluster; 0 if it has none yet."""
     is_member: bool = True
-    """Whether its directory holds a seat, so that it takes part in Raft."""
+    """Whether its directory is admitted, so that it takes part in Raft."""
     leader_term: int = 0
     """The term in which it leads the cluster, so that it knows who the members are; 0 if it does
     not lead."""
     epoch: Epoch = NO_EPOCH
     """The run of its directory."""
-    seat: int = 0
-    """The number of the directory that holds the receiver's seat; 0 if it is not known, and
-    `NOT_LISTED` if the receiver is no member."""
+    receiver_directory: int = 0
+    """The number of the receiver's admitted directory (`seat` on the wire); 0 if it is not known,
+    and `NOT_LISTED` if the receiver is no member."""
     heard: tuple[int, Epoch] = (0, NO_EPOCH)
     """The number of a directory of the receiver, and the newest epoch that was heard from it."""
     listed: int = 0
@@ -117,7 +118,7 @@ def encode_handshake(
         "is_member": handshake.is_member,
         "leader_term": handshake.leader_term,
         "epoch": handshake.epoch,
-        "seat": handshake.seat,
+        "seat": handshake.receiver_directory,
         "heard": (handshake.heard[0], *handshake.heard[1]),
         "listed": handshake.listed,
         "absent": handshake.absent,
@@ -235,7 +236,7 @@ def _with_newer_fields(handshake: Handshake, message: wire.IdentityFields) -> Ha
         is_member=message["is_member"],
         leader_term=message["leader_term"],
         epoch=Epoch(*epoch),
-        seat=message["seat"],
+        receiver_directory=message["seat"],
         heard=(heard[0], Epoch(*heard[1:])),
         listed=message["listed"],
         absent=message["absent"],

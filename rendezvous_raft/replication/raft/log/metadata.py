@@ -104,7 +104,7 @@ class Metadata:
     identity: int = 0
     """The identity of the cluster whose history this directory contains; 0 if it has none yet."""
     is_member: bool = False
-    """Whether the cluster has named this directory as the holder of its member's seat. Only then
+    """Whether the cluster has admitted this directory as that of its member. Only then
     does it vote and store entries."""
     epoch: int = 0
     """The counter of the newest `Epoch` of this directory."""

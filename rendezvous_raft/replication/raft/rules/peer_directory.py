@@ -45,7 +45,7 @@ class PeerDirectory:
     def forget(self, peer: NodeName, *, is_member: bool) -> None:
         """Forgets what a peer said, because it may restart elsewhere or in another version.
 
-        The data directory of a member is kept. Otherwise `holds_seat` would accept any.
+        The data directory of a member is kept. Otherwise `is_admitted` would accept any.
         """
         self._command_versions.pop(peer, None)
         self._identity_readers.pop(peer, None)
@@ -53,8 +53,8 @@ class PeerDirectory:
         if not is_member:
             self.births.pop(peer, None)
 
-    def holds_seat(self, member: MemberConfig) -> bool:
-        """Returns whether the data directory that last spoke for a member holds the member's seat.
+    def is_admitted(self, member: MemberConfig) -> bool:
+        """Returns whether the data directory that last spoke for a member is the admitted one.
 
         While the membership names no directory, only a founding one counts. Any other must be let
         in first, because it may have forgotten what an earlier directory promised.
@@ -66,7 +66,7 @@ class PeerDirectory:
             return birth.founding
         return birth.incarnation == member.incarnation
 
-    def hears_seat_of(self, member: MemberConfig) -> bool:
+    def hears_admitted(self, member: MemberConfig) -> bool:
         """Returns whether the data directory that the membership names is connected."""
         birth = self.births.get(member.name)
         return (

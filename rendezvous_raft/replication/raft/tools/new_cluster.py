@@ -232,7 +232,7 @@ def begin_cluster(
     layer, rng = files or RealFiles(), rng or random.SystemRandom()
     identity, number = rng.getrandbits(64) or 1, new_directory_number(rng)
     membership = Membership((), identity).with_members(
-        _with_seat(member, owner, number) for member in members
+        _with_directory(member, owner, number) for member in members
     )
     # Files of an earlier attempt must not be taken for those of this one.
     layer.unlink(directory / NEXT_NAME)
@@ -259,7 +259,7 @@ def begin_cluster(
     return _replace_files(directory, owner, layer)
 
 
-def _with_seat(member: MemberConfig, owner: Owner, number: int) -> MemberConfig:
+def _with_directory(member: MemberConfig, owner: Owner, number: int) -> MemberConfig:
     """Returns a member of the new cluster. Only this node has a vote."""
     if member.name == owner.node_name:
         return replace(member, standing=Standing.VOTER, incarnation=number)

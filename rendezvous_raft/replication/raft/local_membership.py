@@ -1,8 +1,13 @@
-"""Opens a data directory, and gets it a seat: the right to act as one member of a cluster.
+"""Opens this node's data directory, and makes the directory a member of a cluster.
 
-A directory that was a member before has its seat at once. A new one bootstraps a cluster, or waits
-until a leader admits it (`founding.py`). A directory that loses its seat starts again like a new
-process. The engine runs the Raft rules only while the directory has the seat.
+Raft assumes that a member never forgets a vote or an entry. A member's name cannot promise that,
+because its disk can be replaced. So the membership names one data directory for each member, by a
+random number. That directory is *admitted*, and the engine runs Raft only on an admitted directory.
+
+For example, `n2` restarts with its files, and is still admitted. If `n2` starts with an empty disk,
+the new directory has a new number, and waits until the leader admits it (`founding.py`). If `n2`
+starts from an old disk image, a peer tells it so (`gatekeeper.py`). The node then gives up its
+membership, takes a new number, and reopens its files like a new process.
 """
 
 from __future__ import annotations
@@ -56,7 +61,8 @@ from rendezvous_raft.replication.replica import Replica
 from rendezvous_raft.types import NodeName
 
 REOPEN_PAUSE_S = 1.0
-"""How long a node that lost its seat waits after a shortage kept it from opening its files."""
+"""How long a node that lost its membership waits after a shortage kept it from opening its
+files."""
 
 _Step = Callable[[], Awaitable[None]]
 
@@ -70,8 +76,10 @@ class Storage(NamedTuple):
     executor: Executor | None
 
 
-class Seat:
-    """The way of one data directory into its cluster: `open_log`, `restore`, and perhaps `ask`.
+class LocalMembership:
+    """Gains and gives up the membership of this node's data directory.
+
+    Call `open_log`, then `restore`, and then `join` if the directory is not admitted yet.
 
     Args:
         storage: the files.
@@ -108,7 +116,7 @@ class Seat:
         self._rng = rng
         self._halt = halt
         self._founding: Founding | None = None
-        self._has_seat = asyncio.Event()
+        self._is_admitted = asyncio.Event()
         self._why_lost: str | None = None
         self._reopening: asyncio.Task[None] | None = None
         self._is_closing = asyncio.Event()
@@ -143,7 +151,7 @@ class Seat:
         if recovered.snapshot is not None:
             membership = self._snapshots.restore(recovered.snapshot)
         elif self._replica.machine.revision:
-            self._replica.replace(self._kind.empty())  # the seat was lost: read the log again
+            self._replica.replace(self._kind.empty())  # reopened: read the log again
         journal = Journal(self._store, recovered, membership)
         check_identity(journal.membership.identity, metadata.identity, data_dir)
         if recovered.term > journal.last_term() + TERM_JUMP_MAX:
@@ -170,20 +178,20 @@ class Seat:
     # Joining
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether the directory has asked for a seat, and has none yet."""
+    def is_pending(self) -> bool:
+        """Whether the directory still waits to be admitted."""
         return self._founding is not None
 
-    def ask(
+    def join(
         self,
         member: MemberConfig,
         links: Links,
         *,
         run: int,
         limits: NodeLimits,
-        seated: Callable[[], None],
+        admitted: Callable[[], None],
     ) -> None:
-        """Founds a cluster, or waits until one lets this data directory in. Then calls `seated`."""
+        """Founds a cluster, or waits until one admits this directory. Then calls `admitted`."""
         metadata = self._store.metadata
         self._founding = Founding(
             member,
@@ -194,15 +202,17 @@ class Seat:
             epoch=Epoch(metadata.epoch, run),
             problem_with=links.problem_with,
             has_news=links.repeat_handshakes,
-            joined=partial(self._got_seat, seated),
+            joined=partial(self._store_admission, admitted),
             command_version=self._kind.command_version,
             state_bytes_max=limits.state_bytes_max,
         )
         links.set_handshake_policy(self._founding)
         self._founding.found_if_agreed()
 
-    def _got_seat(self, seated: Callable[[], None], membership: Membership, birth: Birth) -> bool:
-        """Stores that this directory is that of a member, and starts Raft."""
+    def _store_admission(
+        self, admitted: Callable[[], None], membership: Membership, birth: Birth
+    ) -> bool:
+        """Stores that this directory is admitted, and starts Raft."""
         with halt_on_error(self._halt):
             try:
                 if self._store.metadata.identity:
@@ -217,19 +227,19 @@ class Seat:
             except DiskFull:
                 return False
             self._founding = self._why_lost = None
-            self._has_seat.set()
-            seated()
+            self._is_admitted.set()
+            admitted()
         return True
 
     def why_waiting(self) -> str:
-        """Returns why the directory has no seat, for operators."""
+        """Returns why the directory is not admitted, for operators."""
         reasons = [self._why_lost] if self._why_lost else []
         if self._founding is not None:
             reasons.append(self._founding.why_waiting())
         return "; ".join(reasons)
 
     def refuse_beside_cluster(self) -> None:
-        """Raises `NotReady` if others serve the cluster into which this node wants to get.
+        """Raises `NotReady` if other nodes serve the cluster that this node wants to join.
 
         While a cluster is founded, calls wait as they do without a leader.
         """
@@ -250,7 +260,7 @@ class Seat:
         founding.found_without(absent)
         try:
             async with asyncio.timeout(timeout_s):
-                await self._has_seat.wait()
+                await self._is_admitted.wait()
         except TimeoutError:
             founding.wait_for_all()
             raise errors.OutcomeUnknown(
@@ -266,7 +276,7 @@ class Seat:
             )
         return self._founding
 
-    # Losing the seat
+    # Losing the membership
 
     def give_up(self, reason: str, *, close_node: _Step, open_node: _Step) -> None:
         """Gives the directory a new number, and restarts the node from its files in the background.
