@@ -39,7 +39,7 @@ Event = tuple[Any, ...]
 Outcome = tuple[int, tuple[tuple[int, bytes], ...]]
 """The member's next state, and the receiver and the frame of each message that it sent."""
 
-NEW_DIRECTORY = Birth(100, founding=False)
+NEW_DIRECTORY = Birth(100, may_bootstrap=False)
 """The empty data directory that replaces a member's first one."""
 
 
@@ -66,7 +66,7 @@ class Member:
         self._now_s = 0.0
         self._sent: list[tuple[int, bytes]] = []
         self._soon: list[Callable[[], None]] = []
-        self._start(Store(Disk(Birth(model.names.index(name) + 1), _founders(model))))
+        self._start(Store(Disk(Birth(model.names.index(name) + 1), _initial_members(model))))
         self._layout = Layout(self, "_store", "_log", "_outbox", "_raft")
         self._save()
 
@@ -340,7 +340,7 @@ class _Journal(Journal):
         return super().entries_from(index, **limits)[: self._count_max]
 
 
-def _founders(model: Model) -> Membership:
+def _initial_members(model: Model) -> Membership:
     members = [
         MemberConfig(
             NodeName(name),

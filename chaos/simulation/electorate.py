@@ -44,7 +44,7 @@ class NodeRecord:
     heard: dict[str, int] = field(default_factory=dict)
     """The latest process of each other node that has connected to this directory, by its number."""
     predecessor: NodeRecord | None = None
-    """The directory that this one replaced since the cluster was founded."""
+    """The directory that this one replaced since the cluster was created."""
     forfeited: int = 0
     """The incarnation of an older copy. It stands for promises that the copy does not know."""
 
@@ -57,12 +57,12 @@ class NodeRecord:
     def is_original(self) -> bool:
         """Returns whether the directory may vote and count although no membership names it."""
         forgot = self.predecessor is not None and self.predecessor.has_promised
-        return self.birth.founding and not forgot
+        return self.birth.may_bootstrap and not forgot
 
     def speaks_for(self, incarnation: int) -> bool:
         """Returns whether a membership with this incarnation names this directory.
 
-        If the membership names none yet, only a directory from the founding of the cluster counts.
+        If the membership names none yet, only a directory from the bootstrap of the cluster counts.
         """
         if not incarnation:
             return self.is_original
@@ -73,12 +73,12 @@ class Electorate:
     """The committed memberships and the data directories of all nodes. The judge keeps it current.
 
     Args:
-        founders: the first membership of the cluster.
+        initial_members: the first membership of the cluster.
     """
 
-    def __init__(self, founders: Membership) -> None:
-        self.founders = founders
-        self.history = [founders]
+    def __init__(self, initial_members: Membership) -> None:
+        self.initial_members = initial_members
+        self.history = [initial_members]
         """Every committed membership, oldest first."""
         self.nodes: dict[str, NodeRecord] = {}
         """The current data directory of each node, by name."""
@@ -87,26 +87,31 @@ class Electorate:
         self.named_at: dict[tuple[str, int], int] = {}
         """The index of the first committed membership that names a directory, by name and
         incarnation."""
-        self._decided: dict[tuple[str, ...], None] = {founders.voters(): None}
+        self._decided: dict[tuple[str, ...], None] = {initial_members.voters(): None}
         """The voters of every committed membership."""
         self._written: dict[tuple[int, int], Membership] = {}
-        self._voters: tuple[Membership, list[tuple[str, int]]] = (founders, _voters(founders))
+        self._voters: tuple[Membership, list[tuple[str, int]]] = (
+            initial_members,
+            _voters(initial_members),
+        )
 
     @property
     def committed(self) -> Membership:
         """Returns the newest committed membership."""
         return self.history[-1]
 
-    def founded(self, membership: Membership, *, is_empty: bool) -> bool:
+    def bootstrapped(self, membership: Membership, *, is_empty: bool) -> bool:
         """Records the members of the cluster in which a node begins to take part.
 
         Args:
-            membership: the members. Those of a new cluster name the directories of its founders.
+            membership: the members. Those of a new cluster name the directories of its initial
+                members.
             is_empty: whether the cluster that is known has not committed anything.
 
         Returns:
             Whether it is the known cluster, or may replace it. The latter is true only while
-            nothing is committed, and if too few of the earlier founders have their directories.
+            nothing is committed, and if too few of the earlier initial members have their
+            directories.
         """
         known = self.history[0]
         if membership.identity == known.identity:
@@ -236,7 +241,7 @@ class Electorate:
             return True
         if record is None or not record.speaks_for(member.incarnation):
             return False
-        # A directory that was replaced before it promised anything may have been a founder.
+        # A directory that was replaced before it promised anything may have been an initial member.
         return bool(member.incarnation) or record.predecessor is None
 
     def is_settled(self) -> bool:

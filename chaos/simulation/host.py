@@ -209,7 +209,7 @@ class Environment:
     judge: Judge
     trace: Trace
     profile: Profile
-    founders: tuple[MemberConfig, ...]
+    initial_members: tuple[MemberConfig, ...]
     foreign: tuple[str, ...]
     """The machines of another cluster whose members have the same names."""
     rng: Callable[[str], random.Random]
@@ -296,7 +296,9 @@ class Host:
         self.config = MemberConfig(NodeName(name), env.profile.region_of(name), f"{machine}:1")
         """The member as its own configuration describes it."""
         self._env = env
-        self.is_founder = any(name == founder.name for founder in env.founders)
+        self.is_initial_member = any(
+            name == initial_member.name for initial_member in env.initial_members
+        )
         self.listed = self._members()
         """The members in the settings of the next process."""
         self._put_back: Copy | None = None
@@ -321,7 +323,11 @@ class Host:
         self.record = NodeRecord(name, self.disk.log)
 
     def _members(self) -> tuple[MemberConfig, ...]:
-        others = (founder for founder in self._env.founders if founder.name != self.name)
+        others = (
+            initial_member
+            for initial_member in self._env.initial_members
+            if initial_member.name != self.name
+        )
         return (*others, self.config)
 
     @property
@@ -390,7 +396,7 @@ class Host:
             machine=STORE,
             self_name=NodeName(self.name),
             members=self.listed,
-            joining=not self.is_founder,
+            joining=not self.is_initial_member,
             cluster_id=CLUSTER,
             data_dir=self._directory,
             timers=profile.timers,
@@ -523,7 +529,7 @@ class Host:
         """Checks what the process recovered, as soon as it has a Raft member."""
         process.member = process.raft
         env, log = self._env, process.raft.log
-        env.judge.founded(self.record, log.membership)
+        env.judge.bootstrapped(self.record, log.membership)
         self._intercept_restores(process.engine)
         self._intercept_read_requests(process.raft)
         if self.old_version:
@@ -596,7 +602,7 @@ class Host:
         owner, files = Owner(CLUSTER, self.name), self.disk.memory
         label = str(self.starts)
         done = prepare_rejoin(self._directory, owner, files=files, rng=self._rng, label=label)
-        self._use_new_directory(Birth(done.incarnation, founding=False))
+        self._use_new_directory(Birth(done.incarnation, may_bootstrap=False))
 
     def saved_state(self) -> SavedState | None:
         """Returns the state that `rendezvous cluster recover` finds here; None if there is none."""
@@ -616,7 +622,7 @@ class Host:
         snapshot = find_snapshots(files, self._directory)[0]
         membership = read_backup(snapshot.path, STORE, files).membership
         self._env.judge.recovers(log.contents.entries, begun.index, membership)
-        self._use_new_directory(Birth(begun.incarnation, founding=False))
+        self._use_new_directory(Birth(begun.incarnation, may_bootstrap=False))
         self.disk.recovered(begun.term, None, begun.index, [])
 
     def empty(self) -> None:

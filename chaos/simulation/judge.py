@@ -126,7 +126,7 @@ class Judge:
         self._results.clear()
         self._commands.clear()
         self._reads.clear()
-        self.electorate = Electorate(self.electorate.founders)
+        self.electorate = Electorate(self.electorate.initial_members)
 
     def recovers(self, entries: Sequence[LogEntry], last: int, membership: Membership) -> None:
         """Begins a new history with the log of one member. Every entry in it counts from now on.
@@ -156,11 +156,11 @@ class Judge:
         """Returns whether a command is in the committed log."""
         return command.command_id in self._commands
 
-    def founded(self, node: NodeRecord, membership: Membership) -> None:
+    def bootstrapped(self, node: NodeRecord, membership: Membership) -> None:
         """Checks the cluster in which a node begins to take part."""
         self.check(
-            "no second cluster is founded beside a living one",
-            self.electorate.founded(membership, is_empty=self.last_committed == 1),
+            "no second cluster is bootstrapped beside a living one",
+            self.electorate.bootstrapped(membership, is_empty=self.last_committed == 1),
             f"{node.name} takes part in cluster {membership.identity:016x}",
             meaningful=bool(self.electorate.history[0].identity),
         )
@@ -299,10 +299,10 @@ class Judge:
         )
         self._committed_survives(node, base, terms)
         self.check(
-            "settings change no membership after the founding",
-            self.electorate.has_written(membership) or not birth.founding,
+            "settings change no membership after the bootstrap",
+            self.electorate.has_written(membership) or not birth.may_bootstrap,
             f"{node.name} starts with the voters {', '.join(membership.voters())}",
-            meaningful=birth.founding and bool(terms),
+            meaningful=birth.may_bootstrap and bool(terms),
         )
         self.check(
             "recovered data is durable",

@@ -243,11 +243,11 @@ class Operator:
             if host.clone is not None:
                 host.clone.kill(power=False)
 
-    def found_without(self, absent: Host) -> None:
-        """Runs `rendezvous cluster init` until there is a cluster. Then the absent founder starts.
+    def bootstrap_without(self, absent: Host) -> None:
+        """Runs `rendezvous cluster init` until there is a cluster. Then the absent node starts.
 
         Args:
-            absent: the founder that has never started. The others cannot know that.
+            absent: the initial member that has never started. The others cannot know that.
         """
         waiting = [host for host in self._hosts if host.process and host.process.is_open]
         if self._ended:
@@ -256,17 +256,17 @@ class Operator:
             absent.is_absent = False
             self._start_soon(absent)
             return
-        self._scheduler.after(LOOK_S + self._election_s, self.found_without, absent)
+        self._scheduler.after(LOOK_S + self._election_s, self.bootstrap_without, absent)
         if waiting:
             host = self._rng.choice(waiting)
             engine, loop = host.running.engine, host.running.loop
             deadline_s = loop.time() + self._election_s * self._rng.choice((0.5, 5.0))
             host.run(
-                lambda: engine.found_without([NodeName(absent.name)], deadline_s=deadline_s),
-                self._has_founded,
+                lambda: engine.bootstrap_without([NodeName(absent.name)], deadline_s=deadline_s),
+                self._has_bootstrapped,
             )
 
-    def _has_founded(self, task: asyncio.Task[None]) -> None:
+    def _has_bootstrapped(self, task: asyncio.Task[None]) -> None:
         error = task.exception()
         if error is None:
             self._took_effect("init")

@@ -60,15 +60,15 @@ class Profile:
     """The settings of one simulation. Times are in seconds."""
 
     nodes: int = 3
-    """Number of nodes that found the cluster."""
+    """Number of nodes that bootstrap the cluster."""
     spares: int = 0
     """Number of further machines, which can become members."""
     first_starts_s: float = 0.0
-    """Time within which the founders start for the first time."""
+    """Time within which the initial members start for the first time."""
     is_one_absent: bool = False
-    """Whether one of the founders never starts, or only when the others have founded a cluster."""
+    """Whether an initial member starts only after the others' bootstrap, or never."""
     inits: bool = False
-    """Whether an operator runs `cluster init` if a founder does not start."""
+    """Whether an operator runs `cluster init` if an initial member does not start."""
     duration_s: float = 30.0
     """Simulated time, including the quiet time at the end."""
     quiet_s: float = 8.0
@@ -102,7 +102,8 @@ class Profile:
     batches: bool = False
     """Whether a write shares its proposal with commands or parts that are given up."""
     old_members: int = 0
-    """Number of founders that begin with an older version, and are upgraded during the run."""
+    """Number of initial members that begin with an older version, and are upgraded during the
+    run."""
     old_version: int = GROUPS_VERSION
     """The newest version of the commands that they know."""
     regions: tuple[str, ...] = ("eu",)
@@ -189,8 +190,9 @@ def _with_changing_members(profile: Profile, rng: random.Random) -> Profile:
 def _with_accidents(profile: Profile, rng: random.Random) -> Profile:
     """Adds accidents with data directories and settings to some seeds. They are drawn last, too.
 
-    The member lists in the settings name the founders. A cluster whose members have changed since
-    is not covered: if the founders lose their directories, they found another cluster.
+    The member lists in the settings name the initial members. A cluster whose members have changed
+    since is not covered: if the initial members lose their directories, they bootstrap another
+    cluster.
     """
     if rng.random() >= IDENTITY_SHARE or profile.spares:
         return profile

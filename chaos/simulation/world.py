@@ -84,8 +84,8 @@ class World:
         self.trace = Trace(self.scheduler, keep)
         count = self.profile.nodes
         names = [f"n{number}" for number in range(1, count + self.profile.spares + 1)]
-        founders = _members(names[:count], self.profile)
-        self.judge = Judge(Electorate(Membership(founders)))
+        initial_members = _members(names[:count], self.profile)
+        self.judge = Judge(Electorate(Membership(initial_members)))
         self._judges = [self.judge]
         faults = self.profile.faults
         clones = [f"{name}-clone" for name in names if "clone" in faults]
@@ -104,14 +104,14 @@ class World:
             self.judge,
             self.trace,
             self.profile,
-            founders,
+            initial_members,
             tuple(foreign),
             self.rng,
         )
         self.hosts = [Host(environment, name) for name in names]
         for host, machine in zip(self.hosts, clones, strict=False):
             host.clone = Host(environment, host.name, machine, is_clone=True)
-        self.neighbours = self._make_neighbours(environment, founders, foreign)
+        self.neighbours = self._make_neighbours(environment, initial_members, foreign)
         parts = (self.hosts, self.profile)
         self.clients = Clients(self.scheduler, *parts, self.judge, self.rng("clients"), self.trace)
         self.waiters = Waiters(
@@ -140,12 +140,12 @@ class World:
         return with_distances(profile, self.rng("distances"))
 
     def _make_neighbours(
-        self, env: Environment, founders: tuple[MemberConfig, ...], machines: list[str]
+        self, env: Environment, initial_members: tuple[MemberConfig, ...], machines: list[str]
     ) -> list[Host]:
         """Returns the machines of another cluster whose members have the same names."""
         members = tuple(
             replace(member, raft_address=f"{machine}:1")
-            for member, machine in zip(founders, machines, strict=False)
+            for member, machine in zip(initial_members, machines, strict=False)
         )
         judge = Judge(
             Electorate(Membership(members)),
@@ -153,8 +153,8 @@ class World:
             tallies=self.judge.tallies,
         )
         self._judges.append(judge)
-        foreign = tuple(member.name for member in founders)
-        env = replace(env, judge=judge, founders=members, foreign=foreign)
+        foreign = tuple(member.name for member in initial_members)
+        env = replace(env, judge=judge, initial_members=members, foreign=foreign)
         neighbours = []
         for host, machine in zip(self.hosts, machines, strict=False):
             host.namesake = Host(env, host.name, machine)
@@ -211,15 +211,15 @@ class World:
                 gc.enable()
 
     def begin(self) -> None:
-        """Starts the nodes that found the cluster, at once or one after the other."""
-        founders, rng = self.hosts[: self.profile.nodes], self.rng("first starts")
+        """Starts the nodes that bootstrap the cluster, at once or one after the other."""
+        initial_members, rng = self.hosts[: self.profile.nodes], self.rng("first starts")
         if self.profile.is_one_absent:
-            absent = rng.choice(founders)
+            absent = rng.choice(initial_members)
             absent.is_absent = True
             if self.profile.inits:
                 begin_s = self.profile.first_starts_s * (0.5 + rng.random())
-                self.scheduler.after(begin_s, self.faults.operator.found_without, absent)
-        for host in founders:
+                self.scheduler.after(begin_s, self.faults.operator.bootstrap_without, absent)
+        for host in initial_members:
             if self.profile.first_starts_s:
                 self.scheduler.after(rng.random() * self.profile.first_starts_s, host.start)
             else:

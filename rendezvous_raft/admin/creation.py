@@ -160,7 +160,7 @@ def create(directory: Path, layout: Layout) -> Creation:
 
 
 def _check_no_member_is_forgotten(directory: Path, layout: Layout) -> None:
-    """Refuses to found a second cluster with the name and the authority of an existing one."""
+    """Refuses to bootstrap a second cluster with the name and the CA of an existing one."""
     found = {unit.parent.name for unit in directory.glob("*/rendezvous.service")}
     if forgotten := sorted(found - {member.name for member in layout.members}):
         raise ValueError(

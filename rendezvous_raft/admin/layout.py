@@ -50,7 +50,7 @@ class Member(SettingsTable):
     non_voter: bool = False
     shard: Annotated[str, matching(SHARD_NAME_PATTERN, "small letters, digits or '-'")] = HOME
     join: bool = False
-    """Whether the member was added to a shard that had members, and so must never found one."""
+    """Whether the member was added to a shard that had members, and so must never bootstrap one."""
 
     def entry(self) -> MemberSettings:
         """Returns the member as the setting `members` lists it."""

@@ -1,4 +1,4 @@
-"""Founds a cluster, and changes its members and its leader.
+"""Bootstraps a cluster, and changes its members and its leader.
 
 The functions raise `OperationFailed`, or the `RendezvousError` of a call.
 """
@@ -35,7 +35,7 @@ LEADER_ATTEMPTS_MAX = 10
 POLL_INTERVAL_S = 0.5
 """Pause between two looks at the members."""
 INIT_TIMEOUT_S = 10.0
-"""Time for a new cluster to be founded."""
+"""Time for a new cluster to be bootstrapped."""
 UNREACHED_S_MAX = 60.0
 """How long `cluster add` waits for a member that the leader cannot reach."""
 
@@ -58,8 +58,8 @@ async def silent_members(target: Target, address: str) -> tuple[str, ...]:
     )
 
 
-async def found_without(target: Target, address: str, silent: tuple[str, ...]) -> str:
-    """Founds a cluster without the silent members, and returns its identity."""
+async def bootstrap_without(target: Target, address: str, silent: tuple[str, ...]) -> str:
+    """Bootstraps a cluster without the silent members, and returns its identity."""
     async with target.connect(address) as client:
         try:
             return (await client.init_cluster(silent, timeout=INIT_TIMEOUT_S)).cluster_identity

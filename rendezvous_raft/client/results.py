@@ -464,7 +464,7 @@ class InitClusterResult:
     silent: tuple[str, ...]
     """Names of the members that do not answer."""
     cluster_identity: str
-    """Identity of the new cluster: 16 hex digits. Empty: none was founded."""
+    """Identity of the new cluster: 16 hex digits. Empty: none was created."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ branches whose registration is still in flight, and the markers of instrumented 
 Revisions of two clusters cannot be compared. So a context also holds the identity of the first
 cluster that answered a call of the request, and it keeps that identity. Waits and other reads fail
 with `WrongCluster` on a node of another cluster, because that node does not know all writes of the
-request. This happens after a cluster was restored or founded anew. Writes succeed there.
+request. This happens after a cluster was restored or recreated. Writes succeed there.
 
 `RendezvousContext` is an immutable value with one text form for all carriers: HTTP headers, gRPC
 metadata, message attributes, database rows. A context variable holds the current context:

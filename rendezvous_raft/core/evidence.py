@@ -26,7 +26,7 @@ class Doubt(enum.StrEnum):
     FORGOTTEN = "forgotten"
     """It may be one of the requests whose outcome the cluster has not kept."""
     BEFORE_CLUSTER = "before_cluster"
-    """It wrote before the cluster was founded, restored or upgraded."""
+    """It wrote before the cluster was created, restored or upgraded."""
     SHARD_LOST = "shard_lost"
     """Its shard was given up without a hand-over."""
 

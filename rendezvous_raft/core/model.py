@@ -136,7 +136,7 @@ class State:
 
     revision: Revision = Revision(0)
     time_ms: int = 0
-    """The cluster time: the sum of all pulses since the cluster was founded."""
+    """The cluster time: the sum of all pulses since the cluster was created."""
     version: int = 1
     """The newest version of commands that may be proposed."""
     request_sequence: int = 0

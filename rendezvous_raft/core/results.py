@@ -103,7 +103,7 @@ class MembersChanged:
 
 @value
 class TimeAdvanced:
-    """The cluster time after a pulse, in milliseconds since the cluster was founded."""
+    """The cluster time after a pulse, in milliseconds since the cluster was created."""
 
     time_ms: int
 

@@ -155,13 +155,13 @@ class ClusterMember(Generic[_MachineT, _CommandT, _ResultT]):
             async for part in parts:
                 yield part
 
-    def silent_founders(self) -> tuple[NodeName, ...]:
-        """Returns the members that a new node waits for. See `Replicator.silent_founders`."""
-        return self.replicator.silent_founders()
+    def silent_members(self) -> tuple[NodeName, ...]:
+        """Returns the members that a new node waits for. See `Replicator.silent_members`."""
+        return self.replicator.silent_members()
 
-    async def found_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
-        """Founds a cluster without some members. See `Replicator.found_without`."""
-        await self.replicator.found_without(absent, deadline_s=deadline_s)
+    async def bootstrap_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
+        """Bootstraps a cluster without some members. See `Replicator.bootstrap_without`."""
+        await self.replicator.bootstrap_without(absent, deadline_s=deadline_s)
 
     async def transfer_leadership(self, target: NodeName | None, *, deadline_s: float) -> NodeName:
         """Hands over the leadership, as `Replicator.transfer_leadership` describes."""

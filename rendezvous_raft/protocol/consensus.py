@@ -327,16 +327,16 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
         """
         ...
 
-    def silent_founders(self) -> tuple[NodeName, ...]:
-        """Returns the members without whose answer this new node founds no cluster.
+    def silent_members(self) -> tuple[NodeName, ...]:
+        """Returns the initial members whose answer this new node needs for the bootstrap.
 
         Raises:
             AlreadyExists: there is a cluster, and this node belongs to it or joins it.
         """
         ...
 
-    async def found_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
-        """Founds a cluster without these members, which have no data. Blocks until it is founded.
+    async def bootstrap_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
+        """Bootstraps a cluster without these members, which have no data. Blocks until it exists.
 
         Args:
             absent: exactly the members that do not answer now.
@@ -344,7 +344,7 @@ class Replicator(Protocol[_MachineT_co, _CommandT_contra, _ResultT]):
 
         Raises:
             AlreadyExists, InvalidArgument, Unavailable: nothing was changed.
-            OutcomeUnknown: the members did not agree in time, but one may have founded the cluster.
+            OutcomeUnknown: the members did not agree in time, but one may have created the cluster.
         """
         ...
 

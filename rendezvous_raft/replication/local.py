@@ -81,7 +81,7 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
 
     @property
     def identity(self) -> int:
-        """See `Replicator.identity`. Each start founds a new cluster, because nothing is stored."""
+        """See `Replicator.identity`. Each start creates a cluster, because nothing is stored."""
         return self._identity
 
     def set_halt_listener(self, halted: Callable[[str], None]) -> None:
@@ -185,15 +185,15 @@ class LocalReplicator(Generic[MachineT, CommandT, ResultT]):
         )
         return back_up(self._kind, self.machine, Membership((self._member,)), frame)
 
-    def silent_founders(self) -> tuple[NodeName, ...]:
-        """Raises `AlreadyExists`: a node in memory founds its cluster when it starts."""
+    def silent_members(self) -> tuple[NodeName, ...]:
+        """Raises `AlreadyExists`: a node in memory bootstraps its cluster when it starts."""
         raise errors.AlreadyExists(
             "this node is already a cluster with one member; nothing was changed"
         )
 
-    async def found_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
-        """Raises `AlreadyExists`: a node in memory founds its cluster when it starts."""
-        self.silent_founders()
+    async def bootstrap_without(self, absent: Sequence[NodeName], *, deadline_s: float) -> None:
+        """Raises `AlreadyExists`: a node in memory bootstraps its cluster when it starts."""
+        self.silent_members()
 
     async def transfer_leadership(self, target: NodeName | None, *, deadline_s: float) -> NodeName:
         """Raises `Unavailable`: there is no other member."""

@@ -56,7 +56,7 @@ class MemberSettings(SettingsTable):
     grpc_address: DialAddress
     http_address: DialAddress
     non_voter: bool = False
-    """Whether the member only receives the log. Like the list, it counts only at the founding."""
+    """Whether the member only receives the log. Like the list, it counts only at the bootstrap."""
 
     def to_member(self) -> MemberConfig:
         """Converts the entry to the type that the engine uses."""
@@ -127,7 +127,7 @@ class NodeConfig(Settings):
     members: Annotated[tuple[MemberSettings, ...], Field(max_length=MEMBERS_MAX)] = ()
     """All members of the cluster, including this node. Empty for a node without peers."""
     join: bool = False
-    """Whether a node without data joins an existing cluster instead of founding a new one."""
+    """Whether a node without data joins an existing cluster instead of bootstrapping a new one."""
     timers: TimerSettings = TimerSettings()
     preferred_leader_regions: tuple[RegionName, ...] = ()
     """Regions to which the leadership returns by itself, the best first. Empty turns that off."""

@@ -37,6 +37,7 @@ _PLACES = {
     "devcluster.stores": "lab.stores",
     "devcluster.stores.dev": "devcluster.store",
     "replicate": "interceptor",
+    "replication.raft.founding": "replication.raft.bootstrap",
     "replication.raft.links.greetings": "replication.raft.links.handshakes",
     "replication.raft.seat": "replication.raft.local_membership",
     "scaling": "admin.scaling",

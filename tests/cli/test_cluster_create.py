@@ -107,7 +107,7 @@ def test_another_run_changes_only_what_is_due():
     assert "new.example" in read_certificates(Path("shop/ap-1/ap-1.pem"))[0].hosts
 
 
-def test_later_members_join_and_a_shard_founds_its_own_group():
+def test_later_members_join_and_a_shard_bootstraps_its_own_group():
     create("--member a=10.0.0.1")
     with Path("shop/cluster.toml").open("a", encoding="utf-8") as file:
         file.write("[settings]\nhttp_tls = true\ntimers.rtt_max_ms = 160\n")
@@ -148,7 +148,7 @@ def test_revoking_names_the_replaced_certificates_that_are_still_valid():
     assert "still valid" not in CliRunner().invoke(app, revoke).output
 
 
-def test_a_lost_layout_does_not_found_a_second_cluster():
+def test_a_lost_layout_does_not_bootstrap_a_second_cluster():
     create(THREE)
     whole = files()
     Path("shop/cluster.toml").unlink()

@@ -204,7 +204,7 @@ def test_rejoin_begins_the_directory_anew(invoke: Invoke, tmp_path: Path) -> Non
     assert (kept / "metadata").read_bytes() == b"damaged"
     assert (kept / "00000000000000000001.wal").read_bytes() == b"damaged too"
     metadata = MetadataFile(RealFiles(), data).read(Owner("c", "n1"))
-    assert not metadata.birth.founding
+    assert not metadata.birth.may_bootstrap
 
 
 def test_rejoin_asks_first(invoke: Invoke, tmp_path: Path) -> None:

@@ -232,14 +232,14 @@ async def test_lists_go_page_by_page(node: FakeNode, open_client: OpenClient) ->
         await call(client, "list_requests", status=Status.UNKNOWN)
 
 
-async def test_a_cluster_is_founded_without_silent_members(
+async def test_a_cluster_is_bootstrapped_without_silent_members(
     node: FakeNode, open_client: OpenClient
 ) -> None:
     client = open_client(node)
     asked = await call(client, "init_cluster")
     assert (asked.silent, asked.cluster_identity) == (("n3",), "")
-    founded = await call(client, "init_cluster", asked.silent)
-    assert founded.cluster_identity == f"{0xAB:016x}"
+    bootstrapped = await call(client, "init_cluster", asked.silent)
+    assert bootstrapped.cluster_identity == f"{0xAB:016x}"
     assert [list(sent.without) for sent in node.received] == [[], ["n3"]]
 
 

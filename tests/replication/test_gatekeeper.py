@@ -49,7 +49,7 @@ def gatekeeper_of(bench: RaftBench, store: DurableLog) -> Gatekeeper:
 
 
 def handshake(name: str, number: int, counter: int) -> Handshake:
-    return Handshake(name, f"{name}:1", Birth(number, founding=False), epoch=Epoch(counter, 7))
+    return Handshake(name, f"{name}:1", Birth(number, may_bootstrap=False), epoch=Epoch(counter, 7))
 
 
 def test_an_older_run_is_refused_although_no_known_entry_names_the_directory(

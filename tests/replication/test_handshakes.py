@@ -29,7 +29,7 @@ NUMBER_MAX = 2**64 - 1
 HANDSHAKE = Handshake(
     name="b",
     address="10.0.2.10:7602",
-    birth=Birth(7, founding=False),
+    birth=Birth(7, may_bootstrap=False),
     identity=0x9F3A51C07BE2D486,
     is_member=False,
     leader_term=3,
@@ -161,7 +161,7 @@ def test_handshakes_of_older_versions_are_read() -> None:
     assert handshake == Handshake(
         "b",
         "10.0.2.10:7602",
-        Birth(7, founding=False),
+        Birth(7, may_bootstrap=False),
         answering=True,
         command_version=14,
         knows_identities=False,

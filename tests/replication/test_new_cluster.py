@@ -123,7 +123,7 @@ def test_this_node_is_the_only_voter_of_a_new_cluster() -> None:
     assert done.identity not in (0, 0xABC)
     assert members.identity == store.metadata.identity == done.identity
     assert store.metadata.is_member
-    assert store.metadata.birth == Birth(done.incarnation, founding=False)
+    assert store.metadata.birth == Birth(done.incarnation, may_bootstrap=False)
     assert done.incarnation != 7
     assert [(each.name, each.standing, each.incarnation) for each in members.members] == [
         ("n1", Standing.VOTER, done.incarnation),

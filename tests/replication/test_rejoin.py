@@ -23,7 +23,7 @@ def life(files: MemoryFiles) -> Recovered:
     store, recovered = DurableLog.open(
         DIRECTORY, OWNER, files=files, segment_bytes=SEGMENT_BYTES, birth=Birth(1)
     )
-    if not recovered.entries and recovered.birth.founding:
+    if not recovered.entries and recovered.birth.may_bootstrap:
         store.set_term(5, "n2")
         store.append(b"\x00promised", 2, 5)
         store._metadata_file.write(store._metadata)
@@ -42,7 +42,7 @@ def test_it_begins_without_log_vote_and_term() -> None:
     rejoin(files)
     found = life(files)
     assert (found.term, found.voted_for, found.entries, found.snapshot) == (0, None, [], None)
-    assert not found.birth.founding
+    assert not found.birth.may_bootstrap
     assert found.birth.incarnation not in (0, 1)
 
 
@@ -60,7 +60,7 @@ def test_damaged_metadata_is_no_obstacle() -> None:
     life(files)
     files.flip_bit(DIRECTORY / "metadata", 163)
     rejoin(files)
-    assert not life(files).birth.founding
+    assert not life(files).birth.may_bootstrap
 
 
 def test_a_half_written_metadata_file_is_no_obstacle() -> None:
@@ -73,7 +73,7 @@ def test_a_half_written_metadata_file_is_no_obstacle() -> None:
     files = files.kill()
     assert "metadata.tmp" in files.listdir(DIRECTORY)
     rejoin(files)
-    assert not life(files).birth.founding
+    assert not life(files).birth.may_bootstrap
 
 
 def test_the_directory_of_another_node_is_refused() -> None:
@@ -81,7 +81,7 @@ def test_the_directory_of_another_node_is_refused() -> None:
     life(files)
     with pytest.raises(StorageError, match="belongs to node 'n1'"):
         prepare_rejoin(DIRECTORY, Owner("c", "n2"), files=files)
-    assert life(files).birth.founding
+    assert life(files).birth.may_bootstrap
 
 
 def test_a_directory_in_use_is_refused() -> None:
@@ -98,7 +98,7 @@ def test_where_nothing_is_it_makes_a_directory() -> None:
     files = MemoryFiles()
     done = prepare_rejoin(DIRECTORY, OWNER, files=files, rng=random.Random(1))
     assert done.kept is None
-    assert life(files).birth == Birth(done.incarnation, founding=False)
+    assert life(files).birth == Birth(done.incarnation, may_bootstrap=False)
 
 
 def test_a_power_cut_at_any_moment_leaves_the_old_files_or_no_vote() -> None:
@@ -115,11 +115,11 @@ def test_a_power_cut_at_any_moment_leaves_the_old_files_or_no_vote() -> None:
         else:
             break
         found = life(files)
-        if found.birth.founding:
+        if found.birth.may_bootstrap:
             assert (found.term, found.voted_for) == (5, "n2"), f"crash at call {call}"
         rejoin(files, seed=2)
         again = life(files)
-        assert not again.birth.founding
+        assert not again.birth.may_bootstrap
         assert (again.term, again.entries) == (0, [])
     else:
         pytest.fail("it never came to its end")

@@ -16,7 +16,7 @@ from rendezvous_raft.types import Role, Standing
 
 X = COMMANDS + b"x"
 FIRST_CHUNK = 8 * 1024
-OTHER_DIRECTORY = Birth(9, founding=False)
+OTHER_DIRECTORY = Birth(9, may_bootstrap=False)
 
 
 @pytest.fixture

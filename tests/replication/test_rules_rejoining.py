@@ -123,7 +123,7 @@ def test_one_that_was_removed_can_be_added_again_though_its_log_names_it(bench: 
 
 
 def test_one_that_knows_none_of_the_members_asks_who_leads(bench: RaftBench) -> None:
-    """Since it was founded, its cluster has got other members, and they reach it."""
+    """Since it was bootstrapped, its cluster has got other members, and they reach it."""
     for number, name in enumerate(("d", "e", "f"), start=41):
         add(bench, name)
         bench.begin_anew(name, number)

@@ -1,4 +1,4 @@
-"""Clusters that versions before the cluster identity founded, on the bench.
+"""Clusters that versions before the cluster identity bootstrapped, on the bench.
 
 Their first membership names no directories and no identity. The leader adds both, as soon as that
 is safe and every member can read it.
@@ -21,11 +21,11 @@ def upgraded(bench: RaftBench, name: str) -> None:
 
 @pytest.fixture
 def bench() -> RaftBench:
-    """Three members that an older version founded. Nobody leads yet."""
+    """Three members that an older version bootstrapped. Nobody leads yet."""
     return RaftBench("a", "b", "c", by_older_version=True)
 
 
-def test_the_leader_names_the_founding_directories(bench: RaftBench) -> None:
+def test_the_leader_names_the_initial_directories(bench: RaftBench) -> None:
     bench.elect("a")
     bench.live(0.2)
     assert {m.name: m.incarnation for m in agreed(bench).members} == {"a": 1, "b": 2, "c": 3}

@@ -42,7 +42,7 @@ READS: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
 
 @pytest.fixture
 async def servers() -> AsyncIterator[tuple[Server, Server]]:
-    """Two nodes without a data directory. Each founds another cluster."""
+    """Two nodes without a data directory. Each bootstraps another cluster."""
     async with AsyncExitStack() as stack:
         started = []
         for _ in range(2):

@@ -49,7 +49,12 @@ LEADS = {"role": Role.LEADER, "leader": "n1"}
         ({"leader": "n3"}, {}, "unknown", None),
         ({"leader": None}, {}, "unknown", None),
         ({**LEADS, "halted": "disk"}, {"match_index": 50}, "unknown", None),
-        ({"waiting": "for the founders", "leader": None}, {"connected": False}, "unknown", None),
+        (
+            {"waiting": "for the initial members", "leader": None},
+            {"connected": False},
+            "unknown",
+            None,
+        ),
     ],
 )
 def test_a_member_is_only_up_with_evidence(

@@ -359,13 +359,13 @@ async def test_admin(front: FrontEnd) -> None:
         assert front.node.calls[-1].argument == expected
 
 
-async def test_founding_without_silent_members(front: FrontEnd) -> None:
+async def test_bootstrap_without_silent_members(front: FrontEnd) -> None:
     asked = await front.admin.InitCluster(admin_pb.InitClusterRequest())
     assert (list(asked.silent), asked.cluster_identity) == (["n3"], 0)
-    assert not front.node.arguments("found_without")
-    founded = await front.admin.InitCluster(admin_pb.InitClusterRequest(without=["n3"]))
-    assert founded.cluster_identity == front.node.cluster_identity
-    assert front.node.arguments("found_without") == [["n3"]]
+    assert not front.node.arguments("bootstrap_without")
+    bootstrapped = await front.admin.InitCluster(admin_pb.InitClusterRequest(without=["n3"]))
+    assert bootstrapped.cluster_identity == front.node.cluster_identity
+    assert front.node.arguments("bootstrap_without") == [["n3"]]
     failure = await failure_of(front.admin.InitCluster(admin_pb.InitClusterRequest(without=[""])))
     assert failure.code() is grpc.StatusCode.INVALID_ARGUMENT
 

@@ -110,7 +110,7 @@ async def scraped(server: Server) -> str:
 
 
 async def serving(channel: grpc.aio.Channel) -> None:
-    """Blocks until the node is ready. A new one refuses calls until its cluster is founded."""
+    """Blocks until the node is ready. A new one refuses calls until the bootstrap."""
     request = health_pb2.HealthCheckRequest()
     async for answer in health_pb2_grpc.HealthStub(channel).Watch(request, wait_for_ready=True):
         if answer.status == health_pb2.HealthCheckResponse.SERVING:

@@ -10,7 +10,7 @@ not count as what they were:
 
 The first two are recognised by their `Epoch`. Every member remembers on disk the newest epoch that
 it heard from each directory, and refuses an older run. A directory that learns that it is one of
-these gives up its membership, and asks to be let in again (`founding.py`).
+these gives up its membership, and asks to be let in again (`bootstrap.py`).
 
 A caller that the membership does not name may be a leader that this member has not heard of yet
 (thesis 4.1). Its certificate and the identity of the cluster do not prove that: a node that was
@@ -140,9 +140,9 @@ class Gatekeeper:
         self._raft.knows_identities(NodeName(peer.name))
         if not peer.is_member:
             invitation = self._invitation_for(peer)
-            if invitation is None and not peer.birth.founding:
-                # A directory that may found a cluster has to call first. It may only have got the
-                # address of an earlier member.
+            if invitation is None and not peer.birth.may_bootstrap:
+                # A directory that may bootstrap a cluster has to call first. It may only have got
+                # the address of an earlier member.
                 self._let_leader_know(peer)
             return invitation
         if self._is_of_this_cluster(peer):

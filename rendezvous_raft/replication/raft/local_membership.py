@@ -5,7 +5,7 @@ because its disk can be replaced. So the membership names one data directory for
 random number. That directory is *admitted*, and the engine runs Raft only on an admitted directory.
 
 For example, `n2` restarts with its files, and is still admitted. If `n2` starts with an empty disk,
-the new directory has a new number, and waits until the leader admits it (`founding.py`). If `n2`
+the new directory has a new number, and waits until the leader admits it (`bootstrap.py`). If `n2`
 starts from an old disk image, a peer tells it so (`gatekeeper.py`). The node then gives up its
 membership, takes a new number, and reopens its files like a new process.
 """
@@ -31,7 +31,7 @@ from rendezvous_raft.protocol.membership import (
 from rendezvous_raft.replication.machines import (
     MachineKind,
 )
-from rendezvous_raft.replication.raft.founding import Founding
+from rendezvous_raft.replication.raft.bootstrap import Bootstrap
 from rendezvous_raft.replication.raft.links.port import Links
 from rendezvous_raft.replication.raft.log.durable_log import DurableLog, Recovered
 from rendezvous_raft.replication.raft.log.files import (
@@ -115,7 +115,7 @@ class LocalMembership:
         self._joining = joining
         self._rng = rng
         self._halt = halt
-        self._founding: Founding | None = None
+        self._bootstrap: Bootstrap | None = None
         self._is_admitted = asyncio.Event()
         self._why_lost: str | None = None
         self._reopening: asyncio.Task[None] | None = None
@@ -139,7 +139,7 @@ class LocalMembership:
             files=self._storage.files,
             segment_bytes=self._storage.segment_bytes,
             executor=self._storage.executor,
-            birth=Birth(new_directory_number(self._rng), founding=not self._joining),
+            birth=Birth(new_directory_number(self._rng), may_bootstrap=not self._joining),
         )
         return self._store
 
@@ -164,7 +164,7 @@ class LocalMembership:
         if has_data and not metadata.identity and not metadata.is_member:
             # The directory is from a version that knew no identities.
             own = journal.membership.find(NodeName(self._owner.node_name))
-            if not metadata.birth.founding and (
+            if not metadata.birth.may_bootstrap and (
                 own is None or own.incarnation != metadata.birth.incarnation
             ):
                 raise StorageError(
@@ -180,7 +180,7 @@ class LocalMembership:
     @property
     def is_pending(self) -> bool:
         """Whether the directory still waits to be admitted."""
-        return self._founding is not None
+        return self._bootstrap is not None
 
     def join(
         self,
@@ -191,9 +191,9 @@ class LocalMembership:
         limits: NodeLimits,
         admitted: Callable[[], None],
     ) -> None:
-        """Founds a cluster, or waits until one admits this directory. Then calls `admitted`."""
+        """Bootstraps a cluster, or waits until one admits this directory. Then calls `admitted`."""
         metadata = self._store.metadata
-        self._founding = Founding(
+        self._bootstrap = Bootstrap(
             member,
             self._listed,
             self._owner.cluster_id,
@@ -206,8 +206,8 @@ class LocalMembership:
             command_version=self._kind.command_version,
             state_bytes_max=limits.state_bytes_max,
         )
-        links.set_handshake_policy(self._founding)
-        self._founding.found_if_agreed()
+        links.set_handshake_policy(self._bootstrap)
+        self._bootstrap.bootstrap_if_agreed()
 
     def _store_admission(
         self, admitted: Callable[[], None], membership: Membership, birth: Birth
@@ -220,13 +220,13 @@ class LocalMembership:
                 else:
                     with contextlib.closing(self._kind.capture(self._kind.empty())) as empty:
                         rows = chain((membership_row(membership),), empty.rows())
-                        self._snapshots.newest = self._store.found(
+                        self._snapshots.newest = self._store.initialize(
                             membership.identity, birth, encode_snapshot(rows)
                         )
                     self.journal = Journal(self._store, self._recovered, membership)
             except DiskFull:
                 return False
-            self._founding = self._why_lost = None
+            self._bootstrap = self._why_lost = None
             self._is_admitted.set()
             admitted()
         return True
@@ -234,47 +234,47 @@ class LocalMembership:
     def why_waiting(self) -> str:
         """Returns why the directory is not admitted, for operators."""
         reasons = [self._why_lost] if self._why_lost else []
-        if self._founding is not None:
-            reasons.append(self._founding.why_waiting())
+        if self._bootstrap is not None:
+            reasons.append(self._bootstrap.why_waiting())
         return "; ".join(reasons)
 
     def refuse_beside_cluster(self) -> None:
         """Raises `NotReady` if other nodes serve the cluster that this node wants to join.
 
-        While a cluster is founded, calls wait as they do without a leader.
+        While a cluster is bootstrapped, calls wait as they do without a leader.
         """
-        if self._founding is not None and self._founding.knows_cluster:
+        if self._bootstrap is not None and self._bootstrap.knows_cluster:
             raise self.not_a_member_yet()
 
     def not_a_member_yet(self) -> errors.NotReady:
         """Returns the error for a call that needs a member."""
         return errors.NotReady(f"this node is not a member of a cluster yet: {self.why_waiting()}")
 
-    def silent_founders(self) -> tuple[NodeName, ...]:
-        """See `Replicator.silent_founders`."""
-        return tuple(map(NodeName, self._unfinished_founding().silent()))
+    def silent_members(self) -> tuple[NodeName, ...]:
+        """See `Replicator.silent_members`."""
+        return tuple(map(NodeName, self._unfinished_bootstrap().silent()))
 
-    async def found_without(self, absent: Sequence[NodeName], *, timeout_s: float) -> None:
-        """See `Replicator.found_without`."""
-        founding = self._unfinished_founding()
-        founding.found_without(absent)
+    async def bootstrap_without(self, absent: Sequence[NodeName], *, timeout_s: float) -> None:
+        """See `Replicator.bootstrap_without`."""
+        bootstrap = self._unfinished_bootstrap()
+        bootstrap.bootstrap_without(absent)
         try:
             async with asyncio.timeout(timeout_s):
                 await self._is_admitted.wait()
         except TimeoutError:
-            founding.wait_for_all()
+            bootstrap.wait_for_all()
             raise errors.OutcomeUnknown(
                 "the members did not agree in time; another one may have created the cluster:"
-                f" {founding.why_waiting()}"
+                f" {bootstrap.why_waiting()}"
             ) from None
 
-    def _unfinished_founding(self) -> Founding:
-        if self._founding is None:
+    def _unfinished_bootstrap(self) -> Bootstrap:
+        if self._bootstrap is None:
             identity = self._store.metadata.identity
             raise errors.AlreadyExists(
                 f"this node already belongs to cluster {identity:016x}; nothing was changed"
             )
-        return self._founding
+        return self._bootstrap
 
     # Losing the membership
 
@@ -286,7 +286,7 @@ class LocalMembership:
         """
         self._why_lost = reason
         self._store.amend(
-            birth=Birth(new_directory_number(self._rng), founding=False), is_member=False
+            birth=Birth(new_directory_number(self._rng), may_bootstrap=False), is_member=False
         )
         self._reopening = asyncio.get_running_loop().create_task(
             self._reopen(close_node, open_node)

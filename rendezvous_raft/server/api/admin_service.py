@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 DESCRIPTOR = pb.DESCRIPTOR.services_by_name["AdminService"]
 LEADER_TIMEOUT_S = 10.0
 """How long a backup waits for the leader to confirm how much is committed."""
-FOUNDING_TIMEOUT_S = 5.0
+BOOTSTRAP_TIMEOUT_S = 5.0
 """How long `InitCluster` waits until the members agree."""
 ABSENT_MAX = 1_000
 """Names in `InitCluster`. Far more than a cluster has members."""
@@ -182,13 +182,13 @@ class AdminService:
     async def init_cluster(
         self, request: pb.InitClusterRequest, call: Call
     ) -> pb.InitClusterResponse:
-        """Founds a cluster without the named members, or returns which ones do not answer."""
+        """Bootstraps a cluster without the named members, or returns the silent ones."""
         check_count(len(request.without), "without", count_max=ABSENT_MAX)
         absent = [NodeName(check_node_name(name, "without")) for name in request.without]
         if not absent:
-            return pb.InitClusterResponse(silent=self._node.silent_founders())
-        deadline_s = min(call.deadline_s, self._node.clock.monotonic_s() + FOUNDING_TIMEOUT_S)
-        await self._node.found_without(absent, deadline_s=deadline_s)
+            return pb.InitClusterResponse(silent=self._node.silent_members())
+        deadline_s = min(call.deadline_s, self._node.clock.monotonic_s() + BOOTSTRAP_TIMEOUT_S)
+        await self._node.bootstrap_without(absent, deadline_s=deadline_s)
         return pb.InitClusterResponse(silent=absent, cluster_identity=self._node.cluster_identity)
 
     async def add_member(self, request: pb.AddMemberRequest, call: Call) -> pb.AddMemberResponse:

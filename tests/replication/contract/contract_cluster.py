@@ -122,7 +122,7 @@ class RaftCluster:
         return engine
 
     async def start_newcomer(self, member: MemberConfig) -> RaftReplicator:
-        """Starts a node that is no founder; the founders' files do not name it."""
+        """Starts a later node; the files of the initial members do not name it."""
         engine = self.make(member.name, members=[*self.members, member], joining=True)
         self._newcomers[member.name] = member
         await engine.open()

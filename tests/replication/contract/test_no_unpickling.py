@@ -28,7 +28,7 @@ def audited(*arguments: str) -> dict[str, Any]:
     assert done.returncode == 0, done.stderr
     found: dict[str, Any] = json.loads(done.stdout)
     assert found["branches"] == 6 * 200
-    (first, installed) = found["installed"]  # the empty state of the founding comes first
+    (first, installed) = found["installed"]  # the empty state of the bootstrap comes first
     assert first == 0 < installed
     assert found["snapshot_bytes"] > 2 * 4_096
     return found

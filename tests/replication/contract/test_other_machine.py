@@ -206,7 +206,7 @@ async def test_a_directory_of_another_kind_is_refused(start, tmp_path, first, se
 
 
 @pytest.mark.slow
-async def test_peers_of_two_kinds_found_no_cluster_and_say_why(start):
+async def test_peers_of_two_kinds_bootstrap_no_cluster_and_say_why(start):
     words, store = (await start(0, 3)).node, (await start(1, 3, STORE)).node
     await until(lambda: "kind 'metadata', but this node runs 'words'" in words.status().waiting)
     await until(lambda: "kind 'words', but this node runs 'metadata'" in store.status().waiting)

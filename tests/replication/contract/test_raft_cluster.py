@@ -207,7 +207,7 @@ async def _install_far_behind(cluster: RaftCluster) -> None:
     await again.open()
     await waiting
     await cluster.converged()
-    assert replaced == [0, taken.revision]  # first the empty state of the founding
+    assert replaced == [0, taken.revision]  # first the empty state of the bootstrap
     # It first applies what its own log has, which is at most the ten commands from before.
     assert next(revision for revision in told if revision > 10) == taken.revision + 1
     assert len(again.machine.state.branches) == 920

@@ -95,7 +95,7 @@ async def test_a_snapshot_that_cannot_be_written_is_tried_again_later(
     async with raft_cluster(tmp_path, size=1, snapshots=SnapshotPolicy(5)) as cluster:
         engine = await cluster.leader()
         number = 0
-        while engine._snapshots.newest.index == 1:  # the one of the founding
+        while engine._snapshots.newest.index == 1:  # the one of the bootstrap
             number += 1
             await engine.propose(branch(f"b{number}"), deadline_s=soon_s())
         assert tries == 3

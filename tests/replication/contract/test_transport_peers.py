@@ -111,7 +111,7 @@ async def test_each_side_learns_whose_directory_it_speaks_with(ports: dict[str, 
             await until(lambda: bool(a.callers and b.callers), "handshakes")
             assert a.lost == []
         await until(lambda: bool(a.lost), "the word that b is not heard any more")
-    assert a.callers == [("b", Birth(ports["b"], founding=True))]
+    assert a.callers == [("b", Birth(ports["b"], may_bootstrap=True))]
     assert a.lost == ["b"]
 
 

@@ -353,7 +353,7 @@ async def test_a_wait_and_a_stale_map_survive_the_retirement_of_their_shard(worl
     assert shards_of_new_requests(idle).keys() == {"home"}
 
 
-async def test_a_client_forgets_the_shards_of_a_cluster_that_was_founded_anew(world):
+async def test_a_client_forgets_the_shards_of_a_cluster_that_was_recreated(world):
     home, _ = await world.shards("s2")
     client = world.sdk(home)
     await post(client)

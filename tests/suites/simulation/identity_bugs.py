@@ -16,7 +16,7 @@ from chaos.simulation import host
 from chaos.simulation.profile import Profile
 from chaos.simulation.two_histories import TwoHistories
 from chaos.simulation.world import World
-from rendezvous_raft.replication.raft.founding import Founding
+from rendezvous_raft.replication.raft.bootstrap import Bootstrap
 from rendezvous_raft.replication.raft.gatekeeper import Gatekeeper
 from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.local_membership import LocalMembership
@@ -58,8 +58,8 @@ def waiting(seed: int) -> World:
     return World(seed, profile=replace(accidents("empty")(seed).profile, use_cases=True))
 
 
-def founding(kind: str, interval_s: float) -> Kind:
-    """Returns a kind of simulation in which an accident happens while the cluster is founded."""
+def bootstrap(kind: str, interval_s: float) -> Kind:
+    """Returns a kind of simulation in which an accident happens during the bootstrap."""
 
     def make(seed: int) -> World:
         profile = Profile(
@@ -83,18 +83,18 @@ ACCIDENTS: dict[str, tuple[Kind, range]] = {
     "emptied": (accidents("empty"), range(4)),
     "emptied and recovered, with waits": (waiting, range(3)),
     "emptied, late first starts": (accidents("empty", first_starts_s=10.0), range(4)),
-    "emptied while it is founded": (founding("empty", 0.4), range(12)),
+    "emptied while it is bootstrapped": (bootstrap("empty", 0.4), range(12)),
     "old copies": (accidents("put_back"), range(4)),
     "clones": (accidents("clone"), range(4)),
     "two clusters": (accidents("move_address"), range(4)),
-    "other member lists": (founding("relist", 0.1), range(20)),
+    "other member lists": (bootstrap("relist", 0.1), range(20)),
 }
 """Kinds of simulations, and seeds that show the faults of an engine without a cluster identity."""
 
 
 def new_directories_vote(patch: pytest.MonkeyPatch) -> None:
     """A new directory takes part in the cluster that answers, although nobody let it in."""
-    original = Founding.hear
+    original = Bootstrap.hear
 
     def hear(self: Any, handshake: Handshake) -> None:
         if handshake.is_member and handshake.identity:
@@ -102,28 +102,28 @@ def new_directories_vote(patch: pytest.MonkeyPatch) -> None:
         else:
             original(self, handshake)
 
-    patch.setattr(Founding, "hear", hear)
+    patch.setattr(Bootstrap, "hear", hear)
 
 
-def a_majority_founds(patch: pytest.MonkeyPatch) -> None:
+def a_majority_bootstraps(patch: pytest.MonkeyPatch) -> None:
     """If a majority is new, members that do not answer count as new, too."""
 
     def absent(self: Any) -> frozenset[str]:
         missing = [name for name in self._names if self._is_missing(name)]
         return frozenset(missing if 2 * len(missing) < len(self._names) else ())
 
-    patch.setattr(Founding, "_absent", absent)
+    patch.setattr(Bootstrap, "_absent", absent)
 
 
-def a_cluster_is_founded_in_one_round(patch: pytest.MonkeyPatch) -> None:
-    """A node founds as soon as it knows all founders, whatever they know."""
+def a_cluster_is_bootstrapped_in_one_round(patch: pytest.MonkeyPatch) -> None:
+    """A node bootstraps as soon as it knows all initial members, whatever they know."""
 
-    def found_if_agreed(self: Any) -> None:
-        founders = self._founders()
-        if founders is not None:
-            self._finish(founders, self._birth)
+    def bootstrap_if_agreed(self: Any) -> None:
+        initial_members = self._initial_members()
+        if initial_members is not None:
+            self._finish(initial_members, self._birth)
 
-    patch.setattr(Founding, "found_if_agreed", found_if_agreed)
+    patch.setattr(Bootstrap, "bootstrap_if_agreed", bootstrap_if_agreed)
 
 
 def epochs_are_stored_after_the_welcome(patch: pytest.MonkeyPatch) -> None:
@@ -212,12 +212,12 @@ class _Repeating(random.Random):
 
 IDENTITY_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (new_directories_vote, accidents("empty"), range(5)),
-    (a_majority_founds, accidents("empty", first_starts_s=10.0), range(4, 24)),
+    (a_majority_bootstraps, accidents("empty", first_starts_s=10.0), range(4, 24)),
     (epochs_are_stored_after_the_welcome, accidents("put_back"), range(5)),
     (only_the_counter_of_an_epoch_counts, accidents("clone"), range(10)),
     (every_directory_counts, accidents("clone"), range(15, 25)),
     (one_of_two_members_checks_its_callers, accidents("move_address"), range(10)),
-    (an_empty_log_follows_the_settings, founding("relist", 0.1), range(30)),
+    (an_empty_log_follows_the_settings, bootstrap("relist", 0.1), range(30)),
     (a_recovered_cluster_keeps_its_identity, waiting, range(20)),
     (two_histories_go_unnoticed, TwoHistories, range(16)),
     (a_restart_forgets_what_was_committed, TwoHistories, range(16)),
@@ -225,6 +225,6 @@ IDENTITY_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
 """Each bug, the kind of simulation that shows it, and the seeds of which one must find it.
 
 Two more bugs need scripted scenarios (`test_simulation_identity.py`). Hardly any seed shows
-`a_cluster_is_founded_in_one_round`, and `a_log_may_go_back` is hidden by the epochs, which also
-reveal the copies that seeds put back.
+`a_cluster_is_bootstrapped_in_one_round`, and `a_log_may_go_back` is hidden by the epochs, which
+also reveal the copies that seeds put back.
 """

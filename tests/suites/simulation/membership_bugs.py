@@ -97,7 +97,7 @@ def a_change_is_in_force_when_it_is_committed(patch: pytest.MonkeyPatch) -> None
     patch.setattr(Raft, "adopt_membership", adopt_membership)
 
 
-def a_snapshot_names_the_founders(patch: pytest.MonkeyPatch) -> None:
+def a_snapshot_names_the_initial_members(patch: pytest.MonkeyPatch) -> None:
     """Every snapshot contains the first membership of the log."""
     patch.setattr(Journal, "membership_at", lambda self, _index: self._memberships[0][1])
 
@@ -187,7 +187,7 @@ MEMBERSHIP_PLANTS: tuple[tuple[Plant, Kind, range], ...] = (
     (non_voters_count, changing, range(30)),
     (a_removed_leader_counts_itself, changing, range(30)),
     (a_change_is_in_force_when_it_is_committed, changing, range(60)),
-    (a_snapshot_names_the_founders, changing, range(30)),
+    (a_snapshot_names_the_initial_members, changing, range(30)),
     (newcomers_vote_before_they_have_the_log, changing, range(70, 100)),
     (who_came_back_is_taken_to_have_its_log, rejoining, range(30)),
     (who_came_back_cannot_lead_those_who_were_away, rejoining, range(60)),

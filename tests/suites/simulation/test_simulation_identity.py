@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from by_hand import QUIET, cluster, followers, isolate, write
-from identity_bugs import ACCIDENTS, a_cluster_is_founded_in_one_round, a_log_may_go_back
+from identity_bugs import ACCIDENTS, a_cluster_is_bootstrapped_in_one_round, a_log_may_go_back
 
 from chaos.simulation.world import World
 
@@ -23,8 +23,8 @@ def test_accidents_with_directories_lose_nothing(name: str) -> None:
         assert not violations, f"seed {seed}: {violations[0]}"
 
 
-def _a_founder_is_emptied(world: World) -> None:
-    """The second node is emptied after the first one has heard all founders, and the third has not.
+def _an_initial_member_is_emptied(world: World) -> None:
+    """The second node is emptied after the first one has heard all members, and the third has not.
 
     From then on, the first one is cut off.
     """
@@ -42,25 +42,25 @@ def _a_founder_is_emptied(world: World) -> None:
     world.advance(10.0)
 
 
-def test_a_founder_may_be_emptied_while_the_others_agree() -> None:
+def test_an_initial_member_may_be_emptied_while_the_others_agree() -> None:
     world = World(1, profile=QUIET)
     with world.session():
-        _a_founder_is_emptied(world)
+        _an_initial_member_is_emptied(world)
         assert not any(host.is_up for host in world.hosts)
         world.heal()
         world.settle()
     assert not world.judge.violations
 
 
-def test_a_founding_in_one_round_is_found_when_it_is_planted(
+def test_a_bootstrap_in_one_round_is_found_when_it_is_planted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    a_cluster_is_founded_in_one_round(monkeypatch)
+    a_cluster_is_bootstrapped_in_one_round(monkeypatch)
     world = World(1, profile=QUIET)
     with world.session():
-        _a_founder_is_emptied(world)
+        _an_initial_member_is_emptied(world)
     assert [found.invariant for found in world.judge.violations] == [
-        "no second cluster is founded beside a living one"
+        "no second cluster is bootstrapped beside a living one"
     ]
 
 
@@ -146,13 +146,13 @@ def test_a_recovered_member_continues_with_all_of_its_log() -> None:
         assert min(host.running.engine.machine.revision for host in world.hosts) >= revision
 
 
-def test_an_operator_founds_a_cluster_without_a_founder_that_does_not_start() -> None:
+def test_an_operator_bootstraps_a_cluster_without_an_initial_member_that_does_not_start() -> None:
     with cluster(is_one_absent=True, inits=True) as world:
         world.advance(20.0)
         assert len(world.judge.electorate.committed.voters()) == len(world.hosts)
         assert world.judge.electorate.is_settled()
 
 
-def test_a_founder_that_never_starts_may_prevent_the_founding() -> None:
+def test_an_initial_member_that_never_starts_may_prevent_the_bootstrap() -> None:
     report = World(1, profile=replace(QUIET, is_one_absent=True)).run()
     assert not report.violations

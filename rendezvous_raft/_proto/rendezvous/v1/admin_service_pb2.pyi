@@ -671,7 +671,7 @@ class InitClusterResponse(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     CLUSTER_IDENTITY_FIELD_NUMBER: _builtins.int
     cluster_identity: _builtins.int
-    """Identity of the new cluster; 0: none was founded."""
+    """Identity of the new cluster; 0: none was created."""
     @_builtins.property
     def silent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The members that do not answer."""

@@ -177,7 +177,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def InitCluster(self, request, context):
-        """Founds a cluster without the members that do not answer. Call it on a new node.
+        """Bootstraps a cluster without the members that do not answer. Call it on a new node.
 
         A new node waits until all members in its settings answer, because a silent one may have the
         data of the cluster. The caller states that the silent ones never had any. A majority of the

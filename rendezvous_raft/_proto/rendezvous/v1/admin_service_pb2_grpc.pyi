@@ -51,7 +51,7 @@ class AdminServiceStub:
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.TransferLeadershipRequest, _admin_service_pb2.TransferLeadershipResponse]
     """Hands leadership to a follower that is up to date. Call it on the leader."""
     InitCluster: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.InitClusterRequest, _admin_service_pb2.InitClusterResponse]
-    """Founds a cluster without the members that do not answer. Call it on a new node.
+    """Bootstraps a cluster without the members that do not answer. Call it on a new node.
 
     A new node waits until all members in its settings answer, because a silent one may have the
     data of the cluster. The caller states that the silent ones never had any. A majority of the
@@ -129,7 +129,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.TransferLeadershipRequest, _admin_service_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
     """Hands leadership to a follower that is up to date. Call it on the leader."""
     InitCluster: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.InitClusterRequest, _admin_service_pb2.InitClusterResponse]  # type: ignore[assignment]
-    """Founds a cluster without the members that do not answer. Call it on a new node.
+    """Bootstraps a cluster without the members that do not answer. Call it on a new node.
 
     A new node waits until all members in its settings answer, because a silent one may have the
     data of the cluster. The caller states that the silent ones never had any. A majority of the
@@ -240,7 +240,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_service_pb2.InitClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.InitClusterResponse, _abc.Awaitable[_admin_service_pb2.InitClusterResponse]]:
-        """Founds a cluster without the members that do not answer. Call it on a new node.
+        """Bootstraps a cluster without the members that do not answer. Call it on a new node.
 
         A new node waits until all members in its settings answer, because a silent one may have the
         data of the cluster. The caller states that the silent ones never had any. A majority of the

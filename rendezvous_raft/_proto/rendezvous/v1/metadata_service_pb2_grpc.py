@@ -36,7 +36,7 @@ class MetadataServiceStub(object):
     to 128 bytes of UTF-8 without control characters.
 
     Revisions of different clusters cannot be compared, so a revision travels with the identity of
-    its cluster. The identity is random. A cluster that is founded anew or restored gets a new one. A
+    its cluster. The identity is random. A cluster that is recreated or restored gets a new one. A
     read with another identity than that of the node fails with NOT_FOUND (`wrong_cluster`).
 
     Retries: every write is idempotent by its ids. Repeating a write with the same id and the same
@@ -144,7 +144,7 @@ class MetadataServiceServicer(object):
     to 128 bytes of UTF-8 without control characters.
 
     Revisions of different clusters cannot be compared, so a revision travels with the identity of
-    its cluster. The identity is random. A cluster that is founded anew or restored gets a new one. A
+    its cluster. The identity is random. A cluster that is recreated or restored gets a new one. A
     read with another identity than that of the node fails with NOT_FOUND (`wrong_cluster`).
 
     Retries: every write is idempotent by its ids. Repeating a write with the same id and the same
@@ -360,7 +360,7 @@ class MetadataService(object):
     to 128 bytes of UTF-8 without control characters.
 
     Revisions of different clusters cannot be compared, so a revision travels with the identity of
-    its cluster. The identity is random. A cluster that is founded anew or restored gets a new one. A
+    its cluster. The identity is random. A cluster that is recreated or restored gets a new one. A
     read with another identity than that of the node fails with NOT_FOUND (`wrong_cluster`).
 
     Retries: every write is idempotent by its ids. Repeating a write with the same id and the same

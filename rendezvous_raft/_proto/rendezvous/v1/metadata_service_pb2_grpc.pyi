@@ -37,7 +37,7 @@ class MetadataServiceStub:
     to 128 bytes of UTF-8 without control characters.
 
     Revisions of different clusters cannot be compared, so a revision travels with the identity of
-    its cluster. The identity is random. A cluster that is founded anew or restored gets a new one. A
+    its cluster. The identity is random. A cluster that is recreated or restored gets a new one. A
     read with another identity than that of the node fails with NOT_FOUND (`wrong_cluster`).
 
     Retries: every write is idempotent by its ids. Repeating a write with the same id and the same
@@ -112,7 +112,7 @@ class MetadataServiceAsyncStub(MetadataServiceStub):
     to 128 bytes of UTF-8 without control characters.
 
     Revisions of different clusters cannot be compared, so a revision travels with the identity of
-    its cluster. The identity is random. A cluster that is founded anew or restored gets a new one. A
+    its cluster. The identity is random. A cluster that is recreated or restored gets a new one. A
     read with another identity than that of the node fails with NOT_FOUND (`wrong_cluster`).
 
     Retries: every write is idempotent by its ids. Repeating a write with the same id and the same
@@ -183,7 +183,7 @@ class MetadataServiceServicer(metaclass=_abc_1.ABCMeta):
     to 128 bytes of UTF-8 without control characters.
 
     Revisions of different clusters cannot be compared, so a revision travels with the identity of
-    its cluster. The identity is random. A cluster that is founded anew or restored gets a new one. A
+    its cluster. The identity is random. A cluster that is recreated or restored gets a new one. A
     read with another identity than that of the node fails with NOT_FOUND (`wrong_cluster`).
 
     Retries: every write is idempotent by its ids. Repeating a write with the same id and the same

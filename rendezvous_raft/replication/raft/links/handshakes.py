@@ -72,10 +72,10 @@ class Handshake:
     listed: int = 0
     """A new directory: a hash of the names in its settings, and of who votes."""
     absent: int = 0
-    """A new directory: the members without which an operator wants to found the cluster, as bits.
-    Bit 0 is the first name in the sorted list."""
+    """A new directory: the members without which an operator wants to bootstrap the cluster, as
+    bits. Bit 0 is the first name in the sorted list."""
     proposal: int = 0
-    """A new directory: the identity that it would found now; 0 if it has not heard everybody."""
+    """A new directory: the identity that it proposes; 0 if it has not heard every member."""
     answering: bool = False
     """Whether it calls only to answer a member that it does not know."""
     command_version: int = 1
@@ -110,7 +110,7 @@ def encode_handshake(
         "from": handshake.name,
         "address": handshake.address,
         "incarnation": handshake.birth.incarnation,
-        "founding": handshake.birth.founding,
+        "founding": handshake.birth.may_bootstrap,
         "answering": handshake.answering,
         "commands": handshake.command_version,
         "state_bytes_max": handshake.state_bytes_max,
@@ -172,7 +172,7 @@ def decode_handshake(
     old = Handshake(
         name,
         address,
-        Birth(message["incarnation"], founding=message["founding"]),
+        Birth(message["incarnation"], may_bootstrap=message["founding"]),
         answering=message["answering"],
         command_version=message.get("commands", 1),
         knows_identities=False,

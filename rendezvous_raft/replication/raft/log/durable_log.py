@@ -203,14 +203,14 @@ class DurableLog:
         """What the directory says about itself, whether it is on disk yet or not."""
         return self._metadata
 
-    def found(self, identity: int, birth: Birth, first: Iterable[bytes]) -> SnapshotFile:
+    def initialize(self, identity: int, birth: Birth, first: Iterable[bytes]) -> SnapshotFile:
         """Makes a new directory that of a member. Blocks. Call it before `start`.
 
         A crash in between leaves a new directory.
 
         Args:
             identity: the identity of the cluster.
-            birth: the number of the directory, and whether it is one of the founders.
+            birth: the number of the directory, and whether it is one of the initial members.
             first: the state before the first log entry, as chunks of `encode_snapshot`. It contains
                 the members, so that the settings never decide again who they are.
 

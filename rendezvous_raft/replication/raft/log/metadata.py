@@ -52,9 +52,10 @@ class Birth:
 
     incarnation: int = 0
     """A random number that no other directory has; 0 if unknown."""
-    founding: bool = True
-    """Whether it founded the cluster, or may do so. Every other directory has to be let in by the
-    cluster, because it may replace one whose votes are forgotten."""
+    may_bootstrap: bool = True
+    """Whether the directory took part in the cluster's bootstrap, or still may. Every other
+    directory has to be let in by the cluster, because it may replace one whose votes are
+    forgotten."""
 
 
 def new_directory_number(rng: random.Random) -> int:
@@ -163,7 +164,7 @@ class MetadataFile:
         fields = {
             **owner_fields(metadata.owner),
             "incarnation": metadata.birth.incarnation,
-            "founding": metadata.birth.founding,
+            "founding": metadata.birth.may_bootstrap,
             "term": metadata.term,
             "voted_for": metadata.voted_for,
             "newest_segment": metadata.newest_segment,

@@ -4,8 +4,8 @@
    leader records the directory's number, its *incarnation*, and takes the member's vote away.
 2. A member without a vote has caught up with the log. The leader gives it a vote (4.2.1).
 3. A member has moved. The leader records its new addresses.
-4. The cluster was founded by a version that knew no identities, or did not record the directories
-   of all founders. The leader records both.
+4. The cluster was bootstrapped by a version that knew no identities, or did not record the
+   directories of all initial members. The leader records both.
 
 A node that lost its files thus returns in three steps: the others continue without its vote, it
 receives the log, it votes again. DESIGN.md explains under "Rejoining" why this is safe.
@@ -34,7 +34,7 @@ def make_due_change(raft: Raft) -> None:
         return
     if raft.why_no_change() is not None:
         return
-    steps = (_let_in, _with_founding_directories, _promoted, _moved, _with_identity)
+    steps = (_let_in, _with_initial_directories, _promoted, _moved, _with_identity)
     membership = next((found for step in steps if (found := step(raft)) is not None), None)
     raft.has_member_news = membership is not None
     if membership is not None:
@@ -71,15 +71,15 @@ def _let_in(raft: Raft) -> Membership | None:
     return None
 
 
-def _with_founding_directories(raft: Raft) -> Membership | None:
-    """Names the founding directories that are known by now. They remember all their votes."""
+def _with_initial_directories(raft: Raft) -> Membership | None:
+    """Names the initial directories that are known by now. They remember all their votes."""
     directories = {**raft.directory.births, raft.name: raft.birth}
     known = {
         member.name: directories[member.name].incarnation
         for member in raft.membership.members
         if member.standing is not Standing.NON_VOTER
         and member.name in directories
-        and directories[member.name].founding
+        and directories[member.name].may_bootstrap
     }
     named = raft.membership.with_incarnations(known)
     return None if named == raft.membership else named

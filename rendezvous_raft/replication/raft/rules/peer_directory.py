@@ -56,14 +56,14 @@ class PeerDirectory:
     def is_admitted(self, member: MemberConfig) -> bool:
         """Returns whether the data directory that last spoke for a member is the admitted one.
 
-        While the membership names no directory, only a founding one counts. Any other must be let
-        in first, because it may have forgotten what an earlier directory promised.
+        While the membership names no directory, only one from the bootstrap counts. Any other must
+        be let in first, because it may have forgotten what an earlier directory promised.
         """
         birth = self.births.get(member.name)
         if birth is None:
             return True
         if not member.incarnation:
-            return birth.founding
+            return birth.may_bootstrap
         return birth.incarnation == member.incarnation
 
     def hears_admitted(self, member: MemberConfig) -> bool:

@@ -251,7 +251,7 @@ def begin_cluster(
         Metadata(
             owner,
             term=saved.term,
-            birth=Birth(number, founding=False),
+            birth=Birth(number, may_bootstrap=False),
             identity=identity,
             is_member=True,
         )

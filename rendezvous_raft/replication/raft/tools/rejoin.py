@@ -77,7 +77,7 @@ def prepare_rejoin(
         had_metadata = FILE_NAME in layer.listdir(directory)
         if had_metadata:
             _keep_copy(layer, directory, kept, metadata_file, owner)
-        birth = Birth(new_directory_number(rng or random.SystemRandom()), founding=False)
+        birth = Birth(new_directory_number(rng or random.SystemRandom()), may_bootstrap=False)
         metadata_file.write(Metadata(owner, birth=birth))
         # List the files after the write, which replaces a temporary file of a killed process.
         moving = movable(layer.listdir(directory), directory)

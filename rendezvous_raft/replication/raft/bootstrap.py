@@ -1,14 +1,14 @@
-"""How a new data directory founds a cluster, or joins an existing one.
+"""How a new data directory bootstraps a cluster, or joins an existing one.
 
 A new directory knows its random number, and the names in its settings. It exchanges handshakes with
 all of these nodes, and so learns what they know. There are two ways out:
 
-- *It founds a cluster*, together with all other members on the list, if all of them are new. Each
-  node hashes the name of the cluster and all directory numbers into the cluster's identity, and
-  sends the result in another handshake. It founds when the latest handshake of every other member
-  shows the same identity. With fewer members, or without the second round, one emptied directory
-  would be enough to found a second cluster beside living data. `tests/replication/test_founding.py`
-  tries every order of events.
+- *It bootstraps a cluster*, together with all other members on the list, if all of them are new.
+  Each node hashes the name of the cluster and all directory numbers into the cluster's identity,
+  and sends the result in another handshake. The node bootstraps the cluster when the latest
+  handshake of every other member shows the same identity. With fewer members, or without the second
+  round, one emptied directory would be enough to bootstrap a second cluster beside living data.
+  `tests/replication/test_bootstrap.py` tries every order of events.
 - *An existing cluster admits it.* The leader learns the number of the directory from a handshake,
   writes it into the membership, and a member sends the new members as an invitation.
 
@@ -17,8 +17,9 @@ Until then the node neither votes nor stores an entry: there is no Raft member a
 A new directory cannot know whether a member that does not answer has data. So it waits. An operator
 who knows that the silent members never had any says so with `rendezvous cluster init`.
 
-Non-voters on the list are founders like all others, because they may have data too. All founders
-must agree on who they are: nodes that count different majorities could elect two leaders.
+Non-voters on the list are initial members like all others, because they may have data too. All
+initial members must agree on who they are: nodes that count different majorities could elect two
+leaders.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from rendezvous_raft.replication.raft.log.payloads import MembershipError, decod
 from rendezvous_raft.types import NodeName, Standing
 
 
-class Founding:
+class Bootstrap:
     """Decides from handshakes when a directory that is not admitted yet becomes a member.
 
     It implements `links.port.HandshakePolicy` until then. `Gatekeeper` takes over afterwards.
@@ -46,7 +47,7 @@ class Founding:
         member: this node, as others reach it.
         listed: the members in the settings of this node, including itself.
         cluster_id: the name of the cluster.
-        birth: the number of the directory, and whether it may found a cluster.
+        birth: the number of the directory, and whether it may bootstrap a cluster.
         identity: the cluster whose log the directory contains; 0 if it is empty.
         epoch: this run of the directory.
         problem_with: returns why a member cannot be reached, or None.
@@ -98,7 +99,7 @@ class Founding:
     def handshake_for(self, receiver: NodeName, directory: int = 0) -> Handshake:
         """See `HandshakePolicy.handshake_for`."""
         del receiver, directory  # only a member knows the directories of others
-        founders = self._founders()
+        initial_members = self._initial_members()
         return Handshake(
             self._member.name,
             self._member.raft_address,
@@ -108,7 +109,7 @@ class Founding:
             epoch=self._epoch,
             listed=self._list_hash,
             absent=sum(1 << self._names.index(name) for name in self._ordered_absent),
-            proposal=0 if founders is None else founders.identity,
+            proposal=0 if initial_members is None else initial_members.identity,
             command_version=self._command_version,
             state_bytes_max=self._state_bytes_max,
         )
@@ -119,7 +120,7 @@ class Founding:
         Another cluster may still dial this address, for an earlier node of the same name. So a
         member only counts when it answers where the settings say.
         """
-        if not (caller.is_member and self._birth.founding):
+        if not (caller.is_member and self._birth.may_bootstrap):
             self.hear(caller)
 
     def answered(self, peer: Handshake) -> None:
@@ -127,14 +128,14 @@ class Founding:
         self.hear(peer)
 
     def hear(self, handshake: Handshake) -> None:
-        """Remembers what another node says, and founds the cluster if everybody agrees."""
+        """Remembers a node's handshake, and bootstraps the cluster if all members agree."""
         if handshake.name not in self._names:
             if len(self._heard) >= MEMBERS_MAX:
                 return
             handshake = replace(handshake, absent=0)  # no operator told it who is absent here
         before = self.handshake_for(self._member.name)
         self._heard[handshake.name] = handshake
-        self.found_if_agreed()
+        self.bootstrap_if_agreed()
         if not self._is_over and self.handshake_for(self._member.name) != before:
             self._has_news()
 
@@ -149,54 +150,56 @@ class Founding:
             raise FrameError("the invitation is for another data directory")
         if self._identity not in (0, members.identity):
             raise FrameError(f"this directory belongs to cluster {self._identity:016x}")
-        self._finish(members, replace(self._birth, founding=False))
+        self._finish(members, replace(self._birth, may_bootstrap=False))
 
     def _finish(self, members: Membership, birth: Birth) -> None:
         if not self._is_over:
             self._is_over = self._joined(members, birth)
 
-    # Founding
+    # Bootstrap
 
-    def found_if_agreed(self) -> None:
-        """Founds the cluster if every founder proposes the same one."""
-        founders = self._founders()
-        if founders is not None and all(
-            self._heard[member.name].proposal == founders.identity
-            for member in founders.members
+    def bootstrap_if_agreed(self) -> None:
+        """Bootstraps the cluster if every initial member proposes the same one."""
+        initial_members = self._initial_members()
+        if initial_members is not None and all(
+            self._heard[member.name].proposal == initial_members.identity
+            for member in initial_members.members
             if member.incarnation and member.name != self._member.name
         ):
-            self._finish(founders, self._birth)
+            self._finish(initial_members, self._birth)
 
-    def _founders(self) -> Membership | None:
-        """Returns the members of the cluster that this node would found now, with its identity.
+    def _initial_members(self) -> Membership | None:
+        """Returns the members and the identity that this node would bootstrap now.
 
         Returns None if it does not know enough, or if there may be a cluster already.
         """
-        if not self._may_found() or self.knows_cluster:
+        if not self._may_bootstrap() or self.knows_cluster:
             return None
         absent = self._absent()
-        founders = Membership((replace(self._member, incarnation=self._birth.incarnation),))
+        initial_members = Membership((replace(self._member, incarnation=self._birth.incarnation),))
         for member in self._listed.members:
             handshake = self._heard.get(member.name)
             if member.name in absent:
-                # It still counts for the quorum, so two halves cannot found a cluster each.
-                founders = founders.with_member(member)
-            elif handshake is not None and self._can_found_with(handshake):
+                # It still counts for the quorum, so two halves cannot bootstrap a cluster each.
+                initial_members = initial_members.with_member(member)
+            elif handshake is not None and self._can_bootstrap_with(handshake):
                 number, address = handshake.birth.incarnation, handshake.address
-                founders = founders.with_member(
+                initial_members = initial_members.with_member(
                     replace(member, incarnation=number, raft_address=address)
                 )
             elif member.name != self._member.name:
                 return None
-        numbers = [text for m in founders.members for text in (_label(m), str(m.incarnation))]
-        return replace(founders, identity=_hash((self._cluster_id, *numbers)))
+        numbers = [
+            text for m in initial_members.members for text in (_label(m), str(m.incarnation))
+        ]
+        return replace(initial_members, identity=_hash((self._cluster_id, *numbers)))
 
-    def _may_found(self) -> bool:
-        return self._birth.founding and not self._identity
+    def _may_bootstrap(self) -> bool:
+        return self._birth.may_bootstrap and not self._identity
 
-    def _can_found_with(self, handshake: Handshake) -> bool:
+    def _can_bootstrap_with(self, handshake: Handshake) -> bool:
         return (
-            handshake.birth.founding
+            handshake.birth.may_bootstrap
             and not handshake.identity
             and handshake.listed == self._list_hash
         )
@@ -229,9 +232,9 @@ class Founding:
         """Returns the members in the settings that do not answer, or only want to join.
 
         Raises:
-            AlreadyExists: there is a cluster, so this node founds none.
+            AlreadyExists: there is a cluster, so this node bootstraps none.
         """
-        if not self._may_found():
+        if not self._may_bootstrap():
             raise errors.AlreadyExists(
                 "this node joins an existing cluster and cannot bootstrap one; nothing was changed"
             )
@@ -242,8 +245,8 @@ class Founding:
             )
         return tuple(filter(self._is_missing, self._names))
 
-    def found_without(self, absent: Collection[str]) -> None:
-        """Founds the cluster without members that never had data, as soon as the others agree.
+    def bootstrap_without(self, absent: Collection[str]) -> None:
+        """Bootstraps the cluster without members that never had data, once the others agree.
 
         They join by themselves when they start with an empty directory.
 
@@ -271,10 +274,10 @@ class Founding:
             )
         self._ordered_absent = frozenset(absent)
         self._has_news()
-        self.found_if_agreed()
+        self.bootstrap_if_agreed()
 
     def wait_for_all(self) -> None:
-        """Takes `found_without` back."""
+        """Takes `bootstrap_without` back."""
         if not self._is_over and self._ordered_absent:
             self._ordered_absent = frozenset()
             self._has_news()
@@ -286,7 +289,7 @@ class Founding:
         handshake = self._heard.get(name)
         if handshake is None or self._problem_with(NodeName(name)) is not None:
             return True
-        return not (handshake.birth.founding or handshake.identity or handshake.is_member)
+        return not (handshake.birth.may_bootstrap or handshake.identity or handshake.is_member)
 
     # What operators see
 
@@ -360,7 +363,7 @@ class Founding:
                     f"{handshake.name} lists other members than this node; make `members` equal in"
                     " the settings of all nodes"
                 )
-            if not handshake.birth.founding and handshake.name not in self._absent():
+            if not handshake.birth.may_bootstrap and handshake.name not in self._absent():
                 return (
                     f"{handshake.name} only joins an existing cluster (`join` or `server rejoin`);"
                     " if there is none, run `rendezvous cluster init`"
@@ -377,7 +380,7 @@ class Founding:
         ]
         if not silent:
             return None
-        if not self._birth.founding:
+        if not self._birth.may_bootstrap:
             return f"waiting for a member of the cluster to answer: {', '.join(silent)}"
         return (
             f"waiting for {', '.join(silent)}: {'it' if len(silent) == 1 else 'they'} may have this"
@@ -393,7 +396,7 @@ class Founding:
 
 
 def _label(member: MemberConfig) -> str:
-    """Returns what founders must agree on about a member.
+    """Returns what initial members must agree on about a member.
 
     For a voter that is its name, which is all that versions without `non_voter` hash.
     """

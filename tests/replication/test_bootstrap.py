@@ -1,7 +1,7 @@
-"""The founding rule, in every order of events: one emptied directory founds no second cluster.
+"""The bootstrap, in every order of events: one emptied directory creates no second cluster.
 
 Three new nodes exchange handshakes, restart, and lose their directory. What a node knows of another
-one is the last handshake that it received, which may be out of date forever. `Founding` makes all
+one is the last handshake that it received, which may be out of date forever. `Bootstrap` makes all
 decisions. The search only delivers handshakes and invitations, and remembers the states.
 """
 
@@ -17,7 +17,7 @@ import pytest
 
 from rendezvous_raft import errors
 from rendezvous_raft.protocol.membership import MemberConfig, Membership
-from rendezvous_raft.replication.raft.founding import Founding
+from rendezvous_raft.replication.raft.bootstrap import Bootstrap
 from rendezvous_raft.replication.raft.links.handshakes import Handshake
 from rendezvous_raft.replication.raft.log.metadata import Birth, Epoch
 from rendezvous_raft.replication.raft.log.payloads import encode_membership
@@ -49,18 +49,18 @@ State = tuple[int, ...]
 
 
 class Newcomer:
-    """A `Founding` of one node, with what it decided."""
+    """A `Bootstrap` of one node, with what it decided."""
 
     def __init__(
-        self, index: int, node: Node, listed: Membership = LISTED, *, founding: bool = True
+        self, index: int, node: Node, listed: Membership = LISTED, *, may_bootstrap: bool = True
     ) -> None:
         self.joined: Membership | None = None
         self.problems: dict[str, str] = {}
-        self.founding = Founding(
+        self.bootstrap = Bootstrap(
             next(member for member in listed.members if member.name == NAMES[index]),
             listed,
             "c",
-            birth=Birth(node.number, founding=founding),
+            birth=Birth(node.number, may_bootstrap=may_bootstrap),
             identity=0,
             epoch=Epoch(1, 1),
             problem_with=self.problems.get,
@@ -68,7 +68,7 @@ class Newcomer:
             joined=self._join,
         )
         for handshake in filter(None, node.heard):
-            self.founding.hear(handshake)
+            self.bootstrap.hear(handshake)
 
     def _join(self, members: Membership, _birth: Birth) -> bool:
         self.joined = members
@@ -98,7 +98,7 @@ class Search:
         if (index, number) not in self._handshakes:
             node = self.nodes[number]
             if node.members is None:
-                handshake = Newcomer(index, node, self._listed).founding.handshake_for(
+                handshake = Newcomer(index, node, self._listed).bootstrap.handshake_for(
                     NodeName("somebody")
                 )
             else:
@@ -119,7 +119,7 @@ class Search:
                 newcomer = Newcomer(index, node, self._listed)
                 named = None if members is None else members.find(NAMES[index])
                 if members is not None and named is not None and named.incarnation == node.number:
-                    newcomer.founding.invited(encode_membership(members))
+                    newcomer.bootstrap.invited(encode_membership(members))
                 node = replace(node, members=newcomer.joined)
             self._heard[key] = self.number_of(node)
         return self._heard[key]
@@ -190,19 +190,19 @@ def _story(came_from: dict[Any, tuple[Any, str]], state: Any) -> list[str]:
 @pytest.mark.parametrize(
     "non_voters", [(), pytest.param(("n2", "n3"), marks=pytest.mark.long)], ids=str
 )
-def test_one_emptied_directory_founds_no_second_cluster(non_voters: tuple[str, ...]) -> None:
+def test_one_emptied_directory_bootstraps_no_second_cluster(non_voters: tuple[str, ...]) -> None:
     story, states = Search(with_non_voters(*non_voters)).find_loss(emptied=1)
     assert not story, "; ".join(story)
     assert states > 1_000
 
 
 def test_without_the_second_round_it_would(monkeypatch: pytest.MonkeyPatch) -> None:
-    def found_at_once(self: Founding) -> None:
-        founders = self._founders()
-        if founders is not None:
-            self._finish(founders, self._birth)
+    def bootstrap_at_once(self: Bootstrap) -> None:
+        initial_members = self._initial_members()
+        if initial_members is not None:
+            self._finish(initial_members, self._birth)
 
-    monkeypatch.setattr(Founding, "found_if_agreed", found_at_once)
+    monkeypatch.setattr(Bootstrap, "bootstrap_if_agreed", bootstrap_at_once)
     story, _ = Search().find_loss(emptied=1)
     assert "emptied" in " ".join(story)
 
@@ -213,14 +213,14 @@ def test_without_the_second_round_it_would(monkeypatch: pytest.MonkeyPatch) -> N
 def new(number: int, name: str = "n1", **changes: Any) -> Handshake:
     """Returns the handshake of a new directory that has heard nobody."""
     index = NAMES.index(name)
-    handshake = Newcomer(index, Node(number)).founding.handshake_for(NodeName("n"))
+    handshake = Newcomer(index, Node(number)).bootstrap.handshake_for(NodeName("n"))
     return replace(handshake, **changes)
 
 
-def test_a_single_node_founds_at_once() -> None:
+def test_a_single_node_bootstraps_at_once() -> None:
     alone = Membership(LISTED.members[:1])
     newcomer = Newcomer(0, Node(7), alone)
-    newcomer.founding.found_if_agreed()
+    newcomer.bootstrap.bootstrap_if_agreed()
     assert newcomer.joined is not None
     assert newcomer.joined.identity
     assert newcomer.joined.members[0].incarnation == 7
@@ -231,7 +231,7 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
     found = []
     for number in (7, 8):
         newcomer = Newcomer(0, Node(number), alone)
-        newcomer.founding.found_if_agreed()
+        newcomer.bootstrap.bootstrap_if_agreed()
         found.append(newcomer.joined)
     assert found[0] is not None
     assert found[1] is not None
@@ -244,7 +244,7 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
         ([], "waiting for n2 (n2:1: no answer yet), n3"),
         ([new(2, "n2")], "waiting for n3 (n3:1: no answer yet): it may have this cluster's data"),
         ([new(2, "n2", listed=5)], "n2 lists other members than this node"),
-        ([new(2, "n2", birth=Birth(2, founding=False))], "n2 only joins an existing cluster"),
+        ([new(2, "n2", birth=Birth(2, may_bootstrap=False))], "n2 only joins an existing cluster"),
         (
             [new(2, "n2", is_member=True, identity=255, receiver_directory=-1)],
             "n2 belongs to cluster 00000000000000ff, which does not list n1; run `rendezvous clus",
@@ -258,7 +258,7 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
             ),
         ),
         (
-            # n2 has founded the cluster a moment before n1.
+            # n2 has bootstrapped the cluster a moment before n1.
             [new(2, "n2", is_member=True, identity=255, receiver_directory=1)],
             "n2 belongs to cluster 00000000000000ff, and invites n1",
         ),
@@ -271,42 +271,42 @@ def test_two_clusters_of_the_same_names_have_different_identities() -> None:
 def test_a_waiting_node_says_why(heard: list[Handshake], reason: str) -> None:
     newcomer = Newcomer(0, Node(1))
     for handshake in heard:
-        newcomer.founding.hear(handshake)
-    assert reason in newcomer.founding.why_waiting()
+        newcomer.bootstrap.hear(handshake)
+    assert reason in newcomer.bootstrap.why_waiting()
     assert newcomer.joined is None
 
 
-def test_an_operator_can_found_without_a_member_that_never_had_data() -> None:
+def test_an_operator_can_bootstrap_without_a_member_that_never_had_data() -> None:
     first, second = Newcomer(0, Node(1)), Newcomer(1, Node(2))
-    nodes = (first.founding, second.founding)
+    nodes = (first.bootstrap, second.bootstrap)
     for _ in range(2):
-        first.founding.hear(nodes[1].handshake_for(NodeName("n1")))
-        second.founding.hear(nodes[0].handshake_for(NodeName("n2")))
+        first.bootstrap.hear(nodes[1].handshake_for(NodeName("n1")))
+        second.bootstrap.hear(nodes[0].handshake_for(NodeName("n2")))
     assert first.joined is None
-    first.founding.found_without(["n3"])
+    first.bootstrap.bootstrap_without(["n3"])
     for _ in range(3):
-        second.founding.hear(nodes[0].handshake_for(NodeName("n2")))
-        first.founding.hear(nodes[1].handshake_for(NodeName("n1")))
+        second.bootstrap.hear(nodes[0].handshake_for(NodeName("n2")))
+        first.bootstrap.hear(nodes[1].handshake_for(NodeName("n1")))
     assert first.joined == second.joined
     assert first.joined is not None
-    # The missing member keeps its place in the majority, so no other half can found a cluster.
+    # The missing member keeps its place in the majority, so no other half can bootstrap a cluster.
     assert first.joined.voters() == NAMES
     assert [member.incarnation for member in first.joined.members] == [1, 2, 0]
 
 
-def test_a_minority_cannot_found_a_cluster() -> None:
+def test_a_minority_cannot_bootstrap_a_cluster() -> None:
     newcomer = Newcomer(0, Node(1))
     with pytest.raises(errors.InvalidArgument, match="names 2 of 3 members"):
-        newcomer.founding.found_without(["n2", "n3"])
+        newcomer.bootstrap.bootstrap_without(["n2", "n3"])
     with pytest.raises(errors.Unavailable, match="do not answer are now: n2, n3"):
-        newcomer.founding.found_without(["n3"])
+        newcomer.bootstrap.bootstrap_without(["n3"])
     with pytest.raises(errors.InvalidArgument, match="'n9' is not in `members`"):
-        newcomer.founding.found_without(["n9"])
+        newcomer.bootstrap.bootstrap_without(["n9"])
 
 
-def test_a_node_that_joins_founds_nothing() -> None:
-    newcomer = Newcomer(0, Node(1), Membership(LISTED.members[:1]), founding=False)
-    newcomer.founding.found_if_agreed()
+def test_a_node_that_joins_bootstraps_nothing() -> None:
+    newcomer = Newcomer(0, Node(1), Membership(LISTED.members[:1]), may_bootstrap=False)
+    newcomer.bootstrap.bootstrap_if_agreed()
     assert newcomer.joined is None
 
 
@@ -317,17 +317,17 @@ def talk(*newcomers: Newcomer) -> None:
     """Delivers handshakes until nobody has anything new to say."""
     for _ in range(4):
         for speaker, listener in permutations(newcomers, 2):
-            listener.founding.hear(speaker.founding.handshake_for(NodeName("n")))
+            listener.bootstrap.hear(speaker.bootstrap.handshake_for(NodeName("n")))
 
 
-def test_founders_without_non_voters_send_the_released_handshake() -> None:
+def test_initial_members_without_non_voters_send_the_released_handshake() -> None:
     nodes = [Newcomer(index, Node(index + 1)) for index in range(3)]
     talk(*nodes)
-    handshake = nodes[0].founding.handshake_for(NodeName("n2"))
+    handshake = nodes[0].bootstrap.handshake_for(NodeName("n2"))
     assert (handshake.listed, handshake.proposal) == (0x1AFD220A5D7F9EE2, 0xD2463A72493ECA9B)
 
 
-def test_founders_agree_on_a_non_voter() -> None:
+def test_initial_members_agree_on_a_non_voter() -> None:
     nodes = [Newcomer(index, Node(index + 1), with_non_voters("n3")) for index in range(3)]
     talk(*nodes)
     assert nodes[0].joined == nodes[1].joined == nodes[2].joined
@@ -338,12 +338,12 @@ def test_founders_agree_on_a_non_voter() -> None:
 
 
 @pytest.mark.parametrize("others", [(), ("n2",)])
-def test_nodes_that_disagree_about_a_non_voter_found_nothing(others: tuple[str, ...]) -> None:
+def test_nodes_that_disagree_about_a_non_voter_bootstrap_nothing(others: tuple[str, ...]) -> None:
     lists = (with_non_voters("n3"), with_non_voters("n3"), with_non_voters(*others))
     nodes = [Newcomer(index, Node(index + 1), listed) for index, listed in enumerate(lists)]
     talk(*nodes)
     assert [node.joined for node in nodes] == [None] * 3
-    assert "n3 lists other members" in nodes[0].founding.why_waiting()
+    assert "n3 lists other members" in nodes[0].bootstrap.why_waiting()
 
 
 def test_an_operator_needs_a_majority_of_the_voters() -> None:
@@ -351,8 +351,8 @@ def test_an_operator_needs_a_majority_of_the_voters() -> None:
     voter, second, third = (Newcomer(index, Node(index + 1), listed) for index in range(3))
     talk(second, third)
     with pytest.raises(errors.InvalidArgument, match="names 1 of 1 voters"):
-        second.founding.found_without(["n1"])
-    voter.founding.found_without(["n2", "n3"])
+        second.bootstrap.bootstrap_without(["n1"])
+    voter.bootstrap.bootstrap_without(["n2", "n3"])
     assert voter.joined.voters() == ("n1",)
 
 
@@ -361,6 +361,6 @@ def test_advice_to_a_waiting_node_knows_non_voters() -> None:
     unlisted = Newcomer(
         0, Node(1, heard=(replace(member, receiver_directory=-1),)), with_non_voters("n1")
     )
-    assert unlisted.founding.why_waiting().endswith(" --non-voter`")
+    assert unlisted.bootstrap.why_waiting().endswith(" --non-voter`")
     emptied = Newcomer(0, Node(1, heard=(member,)), with_non_voters("n2"))
-    assert "only 0 of 2 voters have its data" in emptied.founding.why_waiting()
+    assert "only 0 of 2 voters have its data" in emptied.bootstrap.why_waiting()
