@@ -46,7 +46,8 @@ from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.protocol.markers import BESIDE, MARKER_TABLE
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import observations, unprotected
-from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN, RENEWAL_S
+from rendezvous_raft.tracking.backoff import Backoff
+from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.sources import Witness
 from rendezvous_raft.tracking.writes import look_back
@@ -117,7 +118,7 @@ class MongoDbInstrumentor(OrderedInstrumentor):
         self._notes: dict[str, Notes] = {}
         """By the identity of a primary and its database."""
         self._witnesses: WeakKeyDictionary[Session, dict[str, Witness]] = WeakKeyDictionary()
-        self._given_up_until_s: WeakKeyDictionary[Session, float] = WeakKeyDictionary()
+        self._backoffs: WeakKeyDictionary[Session, Backoff] = WeakKeyDictionary()
         """For each request that has met a silent primary, when its reads may move again."""
         self._answered_s: WeakKeyDictionary[Session, dict[int, float]] = WeakKeyDictionary()
         """For each request and client, when the primary has last answered a ping."""
@@ -286,19 +287,20 @@ class MongoDbInstrumentor(OrderedInstrumentor):
     async def _has_live_primary(self, client: Any, reader: Any, left_s: float) -> bool:
         """Asks the primary for an answer. pymongo takes long to notice a silent member."""
         session = current_session()
-        if session is None or clock.monotonic() < self._given_up_until_s.get(session, 0.0):
+        if session is None or (backoff := self._backoffs.setdefault(session, Backoff())).is_active:
             return False
         answered_s = self._answered_s.setdefault(session, {})
         if id(client) in answered_s and clock.monotonic() < answered_s[id(client)] + ATTEMPT_S_MIN:
             return True
+        began_s, limit_s = clock.monotonic(), max(left_s, ATTEMPT_S_MIN)
         try:
-            limit_s = max(left_s, ATTEMPT_S_MIN)
             await on_primary(
                 client, reader, lambda one: Markers(client, one, "admin").ping(), limit_s
             )
         except PyMongoError:
-            self._given_up_until_s[session] = clock.monotonic() + RENEWAL_S
+            backoff.note_failure(clock.monotonic() - began_s)
             return False
+        backoff.note_success()
         answered_s[id(client)] = clock.monotonic()
         return True
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress as ignore
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
 from pymongo import AsyncMongoClient, ReadPreference
-from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.limits import GENERATED_ID
@@ -109,11 +108,14 @@ class Markers:
     async def read_notes(self) -> Notes:
         """Returns what a writer needs. The write itself reports a member that does not answer."""
         notes = Notes(expires_s=clock.monotonic() + NOTES_S)
-        with ignore(PyMongoError, KeyError):
+        try:
             notes.ids = await self._notes()
             hello = await self._command({"hello": 1})
             now, notes.needs_journal = hello["localTime"], len(hello.get("hosts", ())) in (1, 2)
             notes.clock = ServerClock(int(now.replace(tzinfo=UTC).timestamp() * 1_000))
+        except (PyMongoError, KeyError) as error:
+            if isinstance(error, ConnectionFailure):
+                notes.expires_s, notes.is_tidy = 0.0, True  # The next write asks again.
         notes.clock.stay_after(horizon.latest(notes.ids))
         return notes
 

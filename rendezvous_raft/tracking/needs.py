@@ -29,6 +29,7 @@ from rendezvous_raft.protocol.ids import branch_prefix
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.checkpoints import Checkpoint, Line
 from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.demands import Cause
@@ -42,8 +43,6 @@ if TYPE_CHECKING:
     from rendezvous_raft.client import AsyncClient, Client
     from rendezvous_raft.client.results import BranchDescription
 
-REQUEST_OUTAGE_S = 60.0
-"""How long a request does not ask again after a call without an answer."""
 GLANCE_S = 0.001
 """The timeout of a wait that only asks for the state."""
 AGAIN_S = 0.25
@@ -76,7 +75,8 @@ class Asked:
     outage: RendezvousError | None = None
     """The error of a call that has used up its time. Later reads do not pay for it again. It is a
     copy that nobody raises, as a traceback would tie the application's objects to the session."""
-    outage_until_s: float = 0.0
+    backoff: Backoff = field(default_factory=Backoff)
+    """While it is active, that error stands for the node's answer."""
 
 
 class Cluster:
@@ -297,7 +297,7 @@ class Needs:
 
     def _has_outage(self) -> bool:
         assert self._cluster is not None  # noqa: S101 - for the type checker
-        if clock.monotonic() < self._asked.outage_until_s:
+        if self._asked.backoff.is_active:
             self.error = copy(self._asked.outage)
         elif self._can_do_without() and self._cluster.outage.is_known(self.session):
             self.error = Unavailable(NO_ANSWER)
@@ -311,7 +311,8 @@ class Needs:
         assert self._cluster is not None  # noqa: S101 - for the type checker
         self.error, cluster, asked = error, self._cluster, self._asked
         if await cluster.outage.note_failure(cluster.client, self.session, error, began_s):
-            asked.outage, asked.outage_until_s = copy(error), clock.monotonic() + REQUEST_OUTAGE_S
+            asked.outage = copy(error)
+            asked.backoff.note_timeout()
 
     async def _wait(self, timeout_s: float, *, continues: bool) -> bool:
         assert self._cluster is not None  # noqa: S101 - for the type checker

@@ -15,14 +15,13 @@ from rendezvous_raft.context import FIRST_REVISION, Session, use_session
 from rendezvous_raft.errors import LimitExceeded, RendezvousError
 from rendezvous_raft.protocol.shard_map import shard_of
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking import backoff
 from rendezvous_raft.tracking.flavors import resolved
 
 ANSWER_S = 1.0
 """How long a request waits for a node if it can do without."""
-OUTAGE_S = 5.0
-"""How long such requests then do not ask."""
 RETRY_S = 0.2
-"""How long the next one waits."""
+"""The same for the first request after the pause of an outage."""
 THOROUGH_S = 30.0
 """How often one of them gets `ANSWER_S` again, which a distant node may need."""
 _USED_SHARE = 0.25
@@ -40,6 +39,7 @@ class Outage:
     """The outages of the shards of one cluster.
 
     The times are in memory that forked processes share, because a worker may fork for each job.
+    So this class keeps the pause of `Backoff.note_timeout` itself.
     """
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class Outage:
     def begin(self, session: Session) -> None:
         """Notes that the shard of a request does not answer."""
         slot, now_s = _slot(session), clock.monotonic()
-        self._until_s[slot] = now_s + OUTAGE_S
+        self._until_s[slot] = now_s + backoff.PAUSE_S_MAX
         if now_s >= self._thorough_s[slot]:
             self._thorough_s[slot] = now_s + THOROUGH_S
 

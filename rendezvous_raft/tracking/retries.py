@@ -13,6 +13,7 @@ from contextvars import Context
 from rendezvous_raft.client.evidence import count_dropped
 from rendezvous_raft.client.queue_budget import FULL, budget
 from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.blocks import suppress
 from rendezvous_raft.tracking.flavors import resolved, run_now
 from rendezvous_raft.tracking.problems import reported
@@ -21,9 +22,6 @@ RETRY_BYTES = 8_000
 """The memory of a failed marker. Most of it are the settings for a new connection."""
 RETRY_S = 3_600.0
 """How long a failed marker is retried."""
-RETRY_PAUSE_S = 0.05
-"""The pause after a failed marker. It doubles with each further failure."""
-RETRY_PAUSE_S_MAX = 5.0
 
 MARKER_FAILED = (
     "The marker of %s could not be written to %s, so readers of replicas wait. The call itself is"
@@ -99,19 +97,18 @@ class Retries:
             abandon(None)
 
     async def _work(self, place: _Place, sleep: Callable[[float], object]) -> None:
-        queue, pause_s = self._queues[place], RETRY_PAUSE_S
-        await resolved(sleep(pause_s))
+        queue, backoff = self._queues[place], Backoff()
+        await resolved(sleep(backoff.note_failure()))
         while True:
             branch_id, end_s, retry = queue[0]
             try:
                 with suppress():
                     await resolved(retry())
-                pause_s = RETRY_PAUSE_S
+                backoff.note_success()
             except Exception as error:  # noqa: BLE001 - any driver
                 if clock.monotonic() < end_s:
                     queue.rotate(-1)  # the others may use a role that has the permission
-                    pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
-                    await resolved(sleep(pause_s))
+                    await resolved(sleep(backoff.note_failure()))
                     continue
                 _report_loss(place[0], branch_id, error)
             with self._lock:

@@ -22,7 +22,7 @@ from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.propagation import calls
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.protocol.shard_map import request_id_in
-from rendezvous_raft.tracking import outages
+from rendezvous_raft.tracking import backoff, outages
 from rendezvous_raft.tracking.closes import Closes
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.reads import Reader
@@ -68,7 +68,7 @@ def test_a_false_revision_does_not_end_the_holds_of_others(rendezvous_server):
 
 @pytest.mark.slow
 def test_only_the_first_read_of_an_outage_asks(unreachable, monkeypatch, caplog):
-    monkeypatch.setattr(outages, "OUTAGE_S", 600)
+    monkeypatch.setattr(backoff, "PAUSE_S_MAX", 600)
     reader, costs = Reader(unreachable, None), Costs(monkeypatch, caplog)
     read(reader, "1;r=first;v=7;m=", GENERATED)
     monkeypatch.setattr(Client, "describe_request", lambda *_, **__: pytest.fail("it asks again"))
@@ -130,13 +130,13 @@ def test_an_outage_concerns_one_shard_and_is_tried_again_briefly(monkeypatch):
         Session.private(one) for one in ("r", request_id_in("b", IdFactory().request_id()))
     )
     outage, timeouts = outages.Outage(), []
-    for _ in range(8):
+    for _ in range(12):
         assert not outage.is_known(far)
         timeouts.append(outage.patience_s(far))
         outage.begin(far)
         assert (outage.is_known(far), outage.is_known(home)) == (True, False)
-        now.s += outages.OUTAGE_S
-    assert timeouts == [1, 0.2, 0.2, 0.2, 0.2, 0.2, 1, 0.2]
+        now.s += backoff.PAUSE_S_MAX
+    assert timeouts == [1, *[0.2] * 9, 1, 0.2]
     outage.end(far)
     assert outage.patience_s(far) == 1
 
@@ -150,7 +150,7 @@ def test_no_jitter_of_the_retries_hides_an_outage(is_repeated, monkeypatch):
         outage = outages.Outage()
         if is_repeated:
             outage.begin(session)
-            now.s += outages.OUTAGE_S
+            now.s += backoff.PAUSE_S_MAX
         retries = Retries(["node"], RetryPolicy(), chance=iter(chances).__next__)
         began_s, end_s = now.s, now.s + outage.patience_s(session)
         attempt = retries.first(CallKind.READ, began_s, end_s, None)

@@ -26,7 +26,7 @@ from rendezvous_raft import errors
 from rendezvous_raft.context import LOST, UNCONFIRMED, Session
 from rendezvous_raft.protocol.limits import REQUIRED_BRANCHES_MAX
 from rendezvous_raft.protocol.markers import BESIDE, COUNTED, WITHDRAWN
-from rendezvous_raft.tracking import outages, problems
+from rendezvous_raft.tracking import backoff, outages, problems
 from rendezvous_raft.tracking.closes import Closes
 from rendezvous_raft.tracking.decision import Gap
 from rendezvous_raft.tracking.flavors import run_now
@@ -191,9 +191,9 @@ def test_a_request_pays_once_for_a_silent_node(server, node, world, fields, rule
     node.is_silent, first = True, request(**fields)
     assert [server.read(one, rule)[1] for one in (first, first, request(**fields))] == waits_s
     node.is_silent = False
-    world.sleep(50)
+    world.sleep(1)
     assert server.read(first, rule) != AT_ONCE
-    world.sleep(10)
+    world.sleep(2.5)
     assert server.read(first, rule) == AT_ONCE
 
 
@@ -284,7 +284,7 @@ def test_a_long_outage_gets_a_thorough_attempt_twice_a_minute(world):
             timeouts[second] = outage.patience_s(session)
             outage.begin(session)
         world.sleep(1)
-    assert timeouts == {second: 0.2 if second % 30 else 1 for second in range(0, 61, 5)}
+    assert timeouts == {second: 0.2 if second % 30 else 1 for second in range(0, 61, 3)}
 
 
 @pytest.mark.parametrize(
@@ -305,8 +305,10 @@ def test_a_context_that_may_explain_the_silence_gets_a_second_opinion(
     assert outage.is_known(session) == is_known
 
 
-@pytest.mark.parametrize(("later_s", "outcome"), [(59.5, "unavailable"), (60, "read")])
-def test_a_request_leaves_a_silent_node_alone_for_a_minute(server, node, world, later_s, outcome):
+@pytest.mark.parametrize(("later_s", "outcome"), [(2.5, "unavailable"), (3, "read")])
+def test_a_request_leaves_a_silent_node_alone_for_three_seconds(
+    server, node, world, later_s, outcome
+):
     node.is_silent = True
     server.read(session := request())
     node.is_silent = False
@@ -318,7 +320,7 @@ def test_an_answer_restores_the_patience_of_later_requests(server, node, world):
     waits_s = []
     for node.is_silent in True, True, False, True:
         waits_s.append(server.read(request())[1])
-        world.sleep(outages.OUTAGE_S)
+        world.sleep(backoff.PAUSE_S_MAX)
     assert waits_s == [1, 0.2, 0, 1]
 
 

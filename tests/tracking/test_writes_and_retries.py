@@ -332,8 +332,8 @@ def test_ids_follow_the_clock_of_the_server_and_its_horizon(world, ahead_ms, use
     ("failures", "pauses_s", "lost"),
     [
         (0, [0.05], 0),
-        (3, [0.05, 0.1, 0.1, 0.2], 0),
-        (99, [0.05, 0.1, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5], 1),
+        (3, [0.05, 0.1, 0.05, 0.1], 0),
+        (99, [0.05, 0.1, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3, 3, 3], 1),
     ],
 )
 async def test_a_retry_backs_off_and_lets_other_markers_pass(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
@@ -65,7 +65,6 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._additions: list[Callable[[], None]] = []
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
-        self.unfit_until_s: dict[Hashable, float] = {}
         """For each key of `routes` that has failed, when reads may try it again."""
         self.routes: dict[tuple[Address, Address], Route] = {}
         """For moved reads, by their replica and the other server."""

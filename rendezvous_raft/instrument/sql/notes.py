@@ -33,6 +33,8 @@ async def origin_of_write(aside: Aside, rule: Rule) -> str:
         if aside.dialect.is_mysql and await aside.would_fix_snapshot():
             return (await _origin(aside, schema, ())).text
         notes = [row[0] for row in await aside.ask(aside.dialect.notes(schema)) or ()]
+        if aside.fatal is not None:  # The next connection asks again.
+            return (await _origin(aside, schema, ())).text
         facts.clock.stay_after(horizon.latest(notes))
         await _remember(aside, schema, notes)
     return catalog.origins[schema]
@@ -73,7 +75,10 @@ async def tidy(aside: Aside, rule: Rule) -> None:
         if facts.allows_horizon(schema) and await _delete_some(aside, schema, notes):
             catalog.tidy.discard(schema)
     except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
-        _warn_once(aside.dialect.table(schema), str(error))
+        if aside.fatal is None:
+            _warn_once(aside.dialect.table(schema), str(error))
+        else:  # A lost connection says nothing about privileges.
+            catalog.tidy.discard(schema)
 
 
 async def _delete_some(aside: Aside, schema: str, notes: Sequence[str]) -> bool:

@@ -21,6 +21,7 @@ from rendezvous_raft.instrument.sql.factories import (
 from rendezvous_raft.instrument.sql.following import Proof
 from rendezvous_raft.instrument.sql.link import Address, Link
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.sources import Witness
 
 SERVERS_MAX = 1_000
@@ -28,9 +29,17 @@ SERVERS_MAX = 1_000
 SAMPLE_S = 60.0
 SAMPLES_MAX = 60
 """A process remembers one of its markers for each minute, for as long as markers are kept."""
-PROOF_PAUSE_S = 0.02
-"""The pause after a request's first failed proof. Each further one is four times as long."""
-PROOF_PAUSE_S_MAX = 5.0
+
+
+@dataclass(slots=True)
+class NamedPrimary:
+    """What a process knows about the server that `pairs` names as a writable replica's primary."""
+
+    takes_writes: bool = False
+    until_s: float = -math.inf
+    """How long that answer holds."""
+    is_silent: bool = False
+    backoff: Backoff = field(default_factory=Backoff)
 
 
 @dataclass(slots=True)
@@ -43,8 +52,8 @@ class Primaries:
     """By replica and service: where checkpoints go, and until when."""
     independent_until_s: dict[str, float] = field(default_factory=dict)
     """Each `Witness.identity` of MySQL that follows no other server."""
-    has_named_primary: dict[tuple[Address, str], tuple[bool, float]] = field(default_factory=dict)
-    """By replica and service: whether its primary in `pairs` takes writes, and until when."""
+    named: dict[tuple[Address, str], NamedPrimary] = field(default_factory=dict)
+    """By replica and service."""
     with_replicas: set[str] = field(default_factory=set)
     """The poolers that have led to a replica."""
     abandoned: set[str] = field(default_factory=set)
@@ -95,10 +104,9 @@ class Primaries:
 class Visit:
     """What one request knows about one `Route`."""
 
-    given_up_until_s: float = 0.0
-    """When it gets a new budget, if it has run out of time here."""
-    failed_proofs: int = 0
-    next_proof_s: float = 0.0
+    backoff: Backoff = field(default_factory=Backoff)
+    """Active after the request has run out of time here, even if the server answers others."""
+    proof_backoff: Backoff = field(default_factory=Backoff)
     worked_s: float = 0.0
     """How long its moved queries have run there."""
     witnesses: dict[str, Witness] = field(default_factory=dict)
@@ -110,6 +118,8 @@ class Route:
     """What a process knows about the way from one replica to one other server."""
 
     proof: Proof = field(default_factory=Proof)
+    backoff: Backoff = field(default_factory=Backoff)
+    """Active after the server has not qualified, or has not answered."""
     factory: Factory | None = None
     """What has opened the last twin."""
     chosen_s: float = -math.inf
@@ -128,9 +138,9 @@ class Route:
         """Returns what a request knows about it."""
         return self.visits.get(request) or self.visits.setdefault(request, Visit())
 
-    def is_open(self, request: Session, now_s: float) -> bool:
+    def is_open(self, request: Session) -> bool:
         """Returns whether a request may try it."""
-        return now_s >= self.visit(request).given_up_until_s
+        return not (self.backoff.is_active or self.visit(request).backoff.is_active)
 
     def primary_of(self, replica: Hashable) -> str | None:
         """Returns the server that a replica follows by a recent proof."""
@@ -142,9 +152,7 @@ class Route:
         visit, now_s = self.visit(request), clock.monotonic()
         proven = {key: one for key, one in self.proven.items() if now_s < one[1]}
         if primary is None:
-            pause_s = min(PROOF_PAUSE_S * 4**visit.failed_proofs, PROOF_PAUSE_S_MAX)
-            visit.next_proof_s = now_s + pause_s
-            visit.failed_proofs += pause_s < PROOF_PAUSE_S_MAX
+            visit.proof_backoff.note_failure()
         else:
-            visit.next_proof_s, visit.failed_proofs = 0.0, 0
+            visit.proof_backoff.note_success()
             self.proven = proven | {replica: (primary, now_s + self.proof.shared_s)}

@@ -18,6 +18,7 @@ the primary only if the query itself is its cause.
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from collections.abc import Awaitable, Callable, Hashable, Sequence
@@ -37,6 +38,7 @@ from rendezvous_raft.instrument.sql.factories import (
     Target,
     check_fit,
     factories_of,
+    is_bad_login,
     is_refusal,
     made_by,
 )
@@ -62,13 +64,12 @@ from rendezvous_raft.instrument.sql.twin import Twin
 from rendezvous_raft.instrument.sql.twins import is_retired, twins
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
 from rendezvous_raft.tracking.blocks import is_suppressed, suppress
-from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN, RENEWAL_S
+from rendezvous_raft.tracking.budgets import ATTEMPT_S_MIN
 from rendezvous_raft.tracking.flavors import resolved
 from rendezvous_raft.tracking.sources import Witness
 
-UNFIT_S = 5.0
-"""How long a process does not try a server again that has not qualified, or has not answered."""
 ROUTES_MAX = 1_000
 QUEUE_S = 1.0
 """How long a read waits for a busy twin before it looks at its replica again."""
@@ -229,13 +230,14 @@ class Move:
             raise
         else:
             route.answered_s = clock.monotonic()
+            route.backoff.note_success()
             await self._release(twin, route, is_wrapped=lookout.is_wrapped)
             if result.refusal is not None:
                 raise result.refusal
             return result
         if twin.has_expired:
             if not (twin.is_blocked or twin.has_yielded) and route.answered_s < began_s:
-                self._avoid(twin.address)
+                route.backoff.note_timeout()
         elif is_outdated and may_repeat and clock.monotonic() < began_s + ATTEMPT_S_MIN:
             twins.close_idle(twin.address)  # That happened while they were idle.
             if await self._try(rule, twin.address, route):
@@ -299,12 +301,7 @@ class Move:
 
     async def _choose_among(self, routes: dict[Address, Route], rule: Rule, left_s: float) -> bool:
         now_s, server = clock.monotonic(), self._tracked.address.server
-        open_routes = {
-            address: route
-            for address, route in routes.items()
-            if route.is_open(_request(), now_s)
-            and now_s >= self._owner.unfit_until_s.get((self._tracked.address, address), 0.0)
-        }
+        open_routes = {one: route for one, route in routes.items() if route.is_open(_request())}
         if open_routes:
             if not await self._examine(rule):
                 self._obstacle = NO_REPLICA if self._identity is None else ""
@@ -313,7 +310,7 @@ class Move:
             for address, route in open_routes.items():
                 if clock.monotonic() < self._deadline_s and await self._try(rule, address, route):
                     return True
-                if route.is_open(_request(), now_s) and now_s < route.chosen_s + UNFIT_S:
+                if route.is_open(_request()) and now_s < route.chosen_s + following.PROOF_S:
                     break  # this is the primary, and its twins are only busy
         if left_s <= 0 or not open_routes:
             _warn_once(server, "; ".join(filter(None, (one.cause for one in routes.values()))))
@@ -329,7 +326,6 @@ class Move:
         own, known = self._tracked.address, self._owner.routes
         if len(known) > ROUTES_MAX:
             known.clear()
-            self._owner.unfit_until_s.clear()
         written = [one._replace(role="") for one, _ in list(self._owner.writers.values())]
         places = {one[:2] for one in written}
         addresses: dict[str, Address] = {}
@@ -400,7 +396,7 @@ class Move:
     async def _try(self, rule: Rule, address: Address, route: Route) -> bool:
         """Steps 1 to 3. Returns whether it has chosen a twin."""
         visit = route.visit(_request())
-        if clock.monotonic() < visit.next_proof_s and route.primary_of(self._identity) is None:
+        if visit.proof_backoff.is_active and route.primary_of(self._identity) is None:
             replica = await self._ask_replica(rule)
             if replica is None or not replica.is_promising(route.proof):
                 return False
@@ -422,7 +418,10 @@ class Move:
                 follows = await self._prove(rule, twin, route)
         except Exception as error:  # noqa: BLE001 - drivers have no common class of errors
             is_timeout = _is_timeout(twin, error)
-            was_lost = not (twin.is_new or is_timeout) and twin.link.status() is Status.LOST
+            is_lost = twin.factory is None or twin.link.status() is Status.LOST
+            was_lost = is_lost and not (twin.is_new or is_timeout)
+            # Without an answer from both servers, nothing says that this one does not qualify.
+            is_brief = (is_lost or self._aside.fatal) and not (is_timeout or is_bad_login(error))
             self._give_up(twin, route, error)
             # Neither an idle twin that was lost nor one too many says anything about the others.
             is_refused = not (twin.is_admitted or is_timeout)
@@ -434,7 +433,7 @@ class Move:
             # A request with little time left says nothing about a server that answers others.
             if not (is_timeout and route.answered_s > began_s):
                 route.factory = None
-                self._avoid(address)
+                route.backoff.note_failure(clock.monotonic() - began_s if is_brief else math.inf)
             return False
         except BaseException:
             twins.discard(twin)
@@ -466,7 +465,7 @@ class Move:
         while not (twin := take(account=account, waited_s=clock.monotonic() - began_s)):
             if (now_s := clock.monotonic()) >= min(began_s + QUEUE_S, self._deadline_s):
                 if now_s >= self._deadline_s:
-                    visit.given_up_until_s = now_s + RENEWAL_S
+                    visit.backoff.note_timeout()
                 return None
             await resolved((clock.sleep_async if link.is_async else time.sleep)(QUEUE_PAUSE_S))
         twin.user, twin.request = ref(peer), ref(_request())
@@ -486,11 +485,10 @@ class Move:
         """Opens a new twin with the first factory that makes a fitting connection."""
         errors: list[Exception] = []
         refused: set[str] = set()
-        unfit, key = self._owner.unfit_until_s, (self._tracked.address, twin.address)
 
         def keep(late: Twin) -> None:
             twins.keep_late(late)
-            unfit.pop(key, None)
+            route.backoff.note_success()
 
         for factory in self._factories_for(twin.address, twin.factory or route.factory):
             if factory.user in refused:
@@ -602,7 +600,8 @@ class Move:
                 upstream = Lookout(self._owner, self._link, self._aside).upstream()
                 look = replica.look_for_newest()
                 rival = await upstream.rival_of(rule, twin, look, ATTEMPT_S_MIN)
-                route.rival = rival, clock.monotonic() + following.PROOF_S
+                lasts_s = PAUSE_S_MAX if rival else following.PROOF_S  # A silent server is a rival.
+                route.rival = rival, clock.monotonic() + lasts_s
             doubt = route.rival[0] and f"the replica may also follow {route.rival[0]}"
         if doubt:
             route.cause = f"{twin.address.server}: {doubt}. {replica.remedy}"
@@ -629,9 +628,6 @@ class Move:
         """Returns the time for a step. A busy server is not silent, so each step has a minimum."""
         return max(self._deadline_s - clock.monotonic(), ATTEMPT_S_MIN)
 
-    def _avoid(self, address: Address) -> None:
-        self._owner.unfit_until_s[self._tracked.address, address] = clock.monotonic() + UNFIT_S
-
     def _note_no_room(self, address: Address, route: Route) -> None:
         route.cause = f"{address.server}: {NO_ROOM}"
         _warn_once(self._tracked.address.server, route.cause)
@@ -645,7 +641,7 @@ class Move:
                 cause = NO_ROOM
             elif twin.address.server in self._owner.pooled:
                 cause += ". Its pooler may have no free connection"
-            route.visit(_request()).given_up_until_s = clock.monotonic() + RENEWAL_S
+            route.visit(_request()).backoff.note_timeout()
         route.cause = f"{twin.address.server}: {cause}"
 
 

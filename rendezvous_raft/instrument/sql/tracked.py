@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Protocol
 from weakref import ref
@@ -34,7 +34,6 @@ class Owner(Protocol):
     real_names: dict[str, str]
     primaries: Primaries
     routes: dict[tuple[Address, Address], Route]
-    unfit_until_s: dict[Hashable, float]
 
     @property
     def writers(self) -> dict[str, tuple[Address, str]]: ...

@@ -18,11 +18,12 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import re
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
+from contextlib import suppress as ignore
+from contextvars import copy_context
 from functools import cache, lru_cache, partial
 from typing import TypeVar
 
@@ -35,6 +36,7 @@ from rendezvous_raft.instrument.sql.factories import (
     RepeatedCall,
     Target,
     factories_of,
+    is_bad_login,
     is_refusal,
 )
 from rendezvous_raft.instrument.sql.following import (
@@ -47,6 +49,7 @@ from rendezvous_raft.instrument.sql.following import (
     is_named_as_replica,
 )
 from rendezvous_raft.instrument.sql.link import Address, Link, Status
+from rendezvous_raft.instrument.sql.primaries import NamedPrimary
 from rendezvous_raft.instrument.sql.room import NoRoom, is_full
 from rendezvous_raft.instrument.sql.settings import IDENTIFY
 from rendezvous_raft.instrument.sql.state import State
@@ -68,8 +71,6 @@ SLOW_CHOICE_S = 0.5
 CHOICE_FACTOR_MAX = 6
 """A choice takes many round trips. A slow one lasts longer in proportion, up to this factor."""
 QUEUE_PAUSE_S = 0.003
-SILENT_S = 60.0
-"""How long reads of a promoted replica do not ask its former primary again, if that is silent."""
 LOCK_S_MAX = 3_600
 """The longest wait of a checkpoint for a lock. Servers refuse very large limits."""
 NAME_MS = 60_000
@@ -109,7 +110,6 @@ FROM information_schema.processlist WHERE db <=> DATABASE() AND time >= ROUND({{
 ResultT = TypeVar("ResultT")
 _Step = Callable[[Twin, Aside], Awaitable[ResultT]]
 _NO_DATABASE = {1044, 1049, "3D000"}
-_is_bad_login = re.compile(r"authentication failed|Access denied for user .*using password").search
 _OLD_LOGIN = (
     "Without Django or SQLAlchemy, Rendezvous repeats the application's last login to that server,"
     " whose token may have expired. Let the pool renew its connections sooner than tokens expire"
@@ -157,33 +157,52 @@ class SqlUpstream:
 
         The reader's server then needs that primary's checkpoint. A replica that only hides its
         role will show the checkpoint. A promoted one will not, so its reads get counted.
+
+        After a failover, the former primary may stay silent for good. Only the first read waits
+        for it, and further attempts run in the background.
         """
+        named = self._known.named.setdefault((self.key, rule.service), NamedPrimary())
+        if clock.monotonic() < named.until_s or named.backoff.is_active:
+            return named.takes_writes
+        if named.until_s > -math.inf:  # Other reads keep the last answer meanwhile.
+            named.until_s = clock.monotonic() + CHOICE_S
+        attempt = self._ask_named_primary(rule, named, list(self._candidates(rule)))
+        if not named.is_silent:
+            await attempt
+            return named.takes_writes
+        with ignore(RuntimeError):  # The process is exiting, or has too many threads.
+            if self._link.is_async:
+                asyncio.run_coroutine_threadsafe(attempt, asyncio.get_running_loop())
+            else:
+                run = partial(copy_context().run, run_now, attempt)
+                threading.Thread(target=run, name="rendezvous-connect", daemon=True).start()
+        return False
+
+    async def _ask_named_primary(
+        self, rule: Rule, named: NamedPrimary, targets: list[Target]
+    ) -> None:
+        """Updates `named`. Sends nothing on the application's connection."""
 
         async def is_other_primary(twin: Twin, aside: Aside) -> bool:
             await _check_takes_writes(rule, twin, aside)
-            return twin.identity != self._tracked.peer.witness.identity
+            return twin.identity != identity
 
-        known, key, now_s = (
-            self._known.has_named_primary,
-            (self.key, rule.service),
-            clock.monotonic(),
-        )
-        answer, until_s = known.get(key, (False, 0.0))
-        if now_s < until_s:
-            return answer
-        if until_s:  # Other reads keep the last answer meanwhile.
-            known[key] = answer, now_s + SILENT_S
-        answer, self._timeout_s, lasts_s = False, checkpoints.ANSWER_S, CHOICE_S
-        for target in self._untried(self._candidates(rule)):
-            if not answer and is_named(rule, primary=target.address, replica=self.key):
+        identity, began_s = self._tracked.peer.witness.identity, clock.monotonic()
+        answer, is_silent, self._timeout_s = False, False, checkpoints.ANSWER_S
+        for target in self._untried(targets):
+            if not (answer or is_silent) and is_named(
+                rule, primary=target.address, replica=self.key
+            ):
                 try:
                     answer = await self._on(target, is_other_primary)
                 except NoCheckpoint as error:
-                    if error.is_silent:
-                        lasts_s = SILENT_S
-                        break
-        known[key] = answer, clock.monotonic() + lasts_s
-        return answer
+                    is_silent = error.is_silent
+        if answer:
+            named.backoff.note_success()
+        else:
+            named.backoff.note_failure(clock.monotonic() - began_s)
+        named.takes_writes, named.is_silent = answer, is_silent
+        named.until_s = clock.monotonic() + (CHOICE_S if answer else 0.0)
 
     async def _follows_nobody(self, rule: Rule) -> bool:
         aside, witness, known = self._aside, self._tracked.peer.witness, self._known
@@ -196,7 +215,7 @@ class SqlUpstream:
             witness.identity = ""  # its connections outlast a switchover
         await self._identify()
         if witness.is_pooled:
-            if not witness.identity:
+            if not (witness.identity or aside.fatal):
                 known.with_replicas.add(self.key.server)
             if self.key.server in known.with_replicas:
                 return False
@@ -204,7 +223,7 @@ class SqlUpstream:
             return await _takes_writes(aside)
         now_s = clock.monotonic()
         if aside.dialect.is_mysql and now_s >= known.independent_until_s.get(witness.identity, 0):
-            if await aside.would_fix_snapshot() or await as_replica(aside, rule):
+            if await aside.would_fix_snapshot() or await as_replica(aside, rule) or aside.fatal:
                 return False
             known.independent_until_s[witness.identity] = now_s + CHOICE_S
         return True
@@ -404,7 +423,7 @@ class SqlUpstream:
                 _NoMarkers if error_code(error) in _NO_DATABASE | MISSING_TABLES else NoCheckpoint
             )
             cause = "it has not answered in time" if is_silent else str(error).partition("\n")[0]
-            if twin.is_new and isinstance(factory, RepeatedCall) and _is_bad_login(cause):
+            if twin.is_new and isinstance(factory, RepeatedCall) and is_bad_login(error):
                 cause += f". {_OLD_LOGIN}"
             raise kind(f"{address.server}: {cause}", is_silent=is_silent) from None
         except BaseException:

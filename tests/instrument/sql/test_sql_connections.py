@@ -359,7 +359,6 @@ def test_a_login_that_ends_late_serves_the_next_request(
     rig.callback(may_connect.set)
     monkeypatch.setattr(factories.MapperFactory, "_connect_anew", connect_late)
     monkeypatch.setattr(silence, "EXTENSION_S_MAX", 0.0)
-    monkeypatch.setattr(primary, "UNFIT_S", 240.0)
     fix_backoffs(monkeypatch, 240)
     instrument(rig, **{"fresh": True, "when_late": "wait", "timeout": 60} if is_fresh else {})
     app = rig.enter_context(Application(rig, monkeypatch))

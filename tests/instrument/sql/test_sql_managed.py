@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 from functools import partial
 from importlib import import_module
 from itertools import count
@@ -253,11 +254,12 @@ def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
 ):
     async def unreachable(_upstream, target, _step):
         """A stand-in for the connection to a server that is down, or does not answer."""
-        asked.append(target.address.port)
+        (asked if threading.get_ident() == own else apart).append(target.address.port)
         raise NoCheckpoint("unreachable", is_silent=is_silent)
 
-    monkeypatch.setattr(upstream, "CHOICE_S", 0.0)
+    fix_backoffs(monkeypatch, 0)
     monkeypatch.setattr(upstream.SqlUpstream, "_on", unreachable)
+    own, apart = threading.get_ident(), []
     forget_warnings(upstream)
     pair, asked, rounds = rig.servers.pair[::-1], [], []
     reader = start(fresh=True, pairs=[pair], primary=pair[0])(rig.servers.urls["eu"])
@@ -268,6 +270,7 @@ def test_a_promoted_replica_rarely_waits_for_a_former_primary_that_is_silent(
         assert not counts
     assert set(asked) == {urlsplit(rig.servers.urls["us"]).port}
     assert len(set(rounds)) == attempts
+    until_sync(lambda: bool(apart) == is_silent)  # It keeps asking, but no read waits for that.
     assert caplog.text.count("as a replica, but it is a primary") == 1
 
 

@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sql_applications import DJANGO, ORIGIN, Application, copy_of, request
 from sql_rig import BUMP, INSERT, READ, ROWS, SQLALCHEMY, Proxy, Servers, keep_idle_twins, using
+from support.generated_rules import fix_backoffs
 from support.process_state import forget_warnings, replace_constant
 from support.waiting import until_sync
 
@@ -595,7 +596,7 @@ def test_no_read_goes_unencrypted_to_a_primary_whose_settings_forbid_it(rig, app
 def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, application, monkeypatch):
     other, app = rig.enter_context(Proxy(rig.servers.urls["us"])), application()
     _, writer, reader = map(app.add, [other.url, *rig.servers.urls.values()])
-    monkeypatch.setattr(primary, "UNFIT_S", 240.0)
+    monkeypatch.setattr(following, "PROOF_S", 240.0)
     monkeypatch.setattr(primary, "QUEUE_S", 0.0)
     with request() as counts:
         writer(BUMP), reader(READ)
@@ -614,7 +615,7 @@ def test_a_read_tries_no_other_server_while_it_knows_the_primary(rig, applicatio
 def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, application, monkeypatch):
     writes, reads = rig.servers.urls.values()
     writer, slow, quick = map(application().add, [writes, reads, reads])
-    monkeypatch.setattr(primary, "UNFIT_S", 240.0)
+    fix_backoffs(monkeypatch, 240)
     real = twin_module.Twin.open
 
     def write_and_read(reader):
