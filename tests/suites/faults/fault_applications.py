@@ -1,0 +1,104 @@
+"""One small application for each datastore. It writes to the primary, and reads the replica.
+
+`read` has to wait for a lagging replica, and `read_or_fall_back` may use the primary instead.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import psycopg
+import pymongo
+import pymysql
+import redis
+import sqlalchemy
+from fault_proxy import name_of_bson, name_of_text
+
+from rendezvous_raft.instrument.mongodb import MongoDbInstrumentor
+from rendezvous_raft.instrument.redis import RedisInstrumentor
+from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor
+
+
+class _Sql(ExitStack):
+    name_of = staticmethod(name_of_text)
+    drop_errors = (psycopg.OperationalError, pymysql.OperationalError, pymysql.InterfaceError)
+    stall_errors = ()
+
+    def __init__(self, *urls):
+        super().__init__()
+        self._primary, self._replica = engines = [self.engine(url) for url in urls]
+        for engine in engines:
+            self.callback(engine.dispose)
+            engine.connect().close()
+
+    @classmethod
+    def engine(cls, url):
+        url = url.replace(":", f"+{cls.driver}:", 1)
+        return sqlalchemy.create_engine(url, isolation_level="READ COMMITTED")
+
+    def write(self, key):
+        with self._primary.begin() as connection:
+            connection.exec_driver_sql("INSERT INTO posts VALUES (%s, %s)", (key, key.encode()))
+
+    def read(self, key):
+        with self._replica.connect() as connection, connection.connection.cursor() as cursor:
+            cursor.execute("SELECT body FROM posts WHERE id = %s", (key,))
+            return [body for (body,) in cursor.fetchall()]
+
+    def read_or_fall_back(self, key):
+        with self._replica.connect() as connection:
+            query = sqlalchemy.text("SELECT body FROM posts WHERE id = :key")
+            return connection.scalars(query, {"key": key}).all()
+
+
+class Postgres(_Sql):
+    instrumentor, driver = PostgresInstrumentor, "psycopg"
+
+
+class MariaDb(_Sql):
+    instrumentor, driver = MysqlInstrumentor, "pymysql"
+
+
+class Redis(ExitStack):
+    instrumentor, name_of = RedisInstrumentor, staticmethod(name_of_text)
+    drop_errors = (redis.ConnectionError,)
+    stall_errors = (redis.TimeoutError,)  # redis-py has a timeout by default
+    read_or_fall_back = None
+
+    def __init__(self, *urls):
+        super().__init__()
+        self._primary, self._replica = clients = [redis.Redis.from_url(url) for url in urls]
+        for client in clients:
+            self.enter_context(client).ping()
+
+    def write(self, key):
+        self._primary.set(key, key)
+
+    def read(self, key):
+        return [] if (body := self._replica.get(key)) is None else [body]
+
+
+class MongoDb(ExitStack):
+    instrumentor, name_of = MongoDbInstrumentor, staticmethod(name_of_bson)
+    drop_errors = stall_errors = ()  # pymongo retries once
+
+    def __init__(self, _primary, replica):
+        super().__init__()
+        self._of_set, self._direct = (
+            self.enter_context(pymongo.MongoClient(replica, readPreference="secondary", **one)).blog
+            for one in ({"replicaSet": "rendezvous"}, {"directConnection": True})
+        )
+        self._of_set.command("ping")
+        self.read(""), self.read_or_fall_back("")
+
+    def write(self, key):
+        self._of_set.posts.insert_one({"_id": key, "body": key.encode()})
+
+    def read(self, key):
+        return [one["body"] for one in self._direct.posts.find({"_id": key})]
+
+    def read_or_fall_back(self, key):
+        return [one["body"] for one in self._of_set.posts.find({"_id": key})]
+
+
+APPLICATIONS = {"postgres": Postgres, "mysql": MariaDb, "redis": Redis, "mongodb": MongoDb}

@@ -1,0 +1,98 @@
+"""Protection returns by itself after a fault at any round trip. See README.md."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import asynccontextmanager
+
+import pytest
+from fault_scenarios import Datastore, Probes, Reads
+from fault_sweep import sweep
+from pymongo import AsyncMongoClient
+from support import ordinary_stores
+
+pytestmark = pytest.mark.slow
+LAG_S = 0.5
+
+
+class _ManyConnections:
+    """Keeps the runs from using up each other's connection budget."""
+
+    def _command(self, *arguments, **options):
+        return [*super()._command(*arguments, **options), "--max_connections=500"]
+
+
+class _Postgres(_ManyConnections, ordinary_stores.PostgresStore):
+    pass
+
+
+class _MariaDb(_ManyConnections, ordinary_stores.MysqlStore):
+    pass
+
+
+STORES = {
+    "postgres": _Postgres,
+    "mariadb": _MariaDb,
+    "redis": ordinary_stores.RedisStore,
+    "mongodb": ordinary_stores.MongoDbStore,
+}
+
+
+@pytest.mark.timeout(900)
+async def test_a_sample_of_the_fault_points(tmp_path_factory, seed):
+    async def sample(name):
+        async with lagging(name, directory := tmp_path_factory.mktemp(name)) as datastore:
+            reads, probes = await asyncio.gather(
+                sweep_apart(Reads, datastore, directory, seed=seed, count=9),
+                sweep_apart(Probes, datastore, directory, seed=seed, count=3),
+            )
+        return reads + probes
+
+    async with asyncio.TaskGroup() as group:
+        samples = [group.create_task(sample(name)) for name in STORES]
+    check([run for one in samples for run in one.result()], reached_share_min=0)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+@pytest.mark.xdist_group("fault-sweep")
+@pytest.mark.parametrize("scenario", [Reads, Probes])
+@pytest.mark.parametrize("name", STORES)
+async def test_every_fault_point(name, scenario, tmp_path, seed):
+    only = os.environ.get("FAULT_POINTS", "")
+    async with lagging(name, tmp_path) as datastore:
+        runs = await sweep_apart(scenario, datastore, tmp_path, seed=seed, only=only)
+    check(runs, reached_share_min=0.7)
+
+
+def check(runs, *, reached_share_min):
+    faulty = [run for run in runs if run.point]
+    missed = [f"not reached: {run.point}" for run in faulty if not run.is_reached]
+    reached = len(faulty) - len(missed)
+    print(f"\n{reached} of {len(faulty)} fault points reached", *missed, sep="\n")  # noqa: T201
+    if failed := sorted(str(run) for run in runs if run.violations):
+        pytest.fail("\n".join(failed), pytrace=False)
+    assert reached > reached_share_min * len(faulty)
+
+
+@asynccontextmanager
+async def lagging(name, directory):
+    async with STORES[name](directory, one_way_s=0) as store:
+        urls, ports = (store.url("eu"), store.url("us")), ()
+        if name == "mongodb":
+            urls = tuple(url.rpartition(".")[0] for url in urls)  # without the collection
+            async with AsyncMongoClient(urls[1], directConnection=True) as client:
+                hello = await client.admin.command("hello")
+            ports = store.link.port, int(hello["me"].rpartition(":")[2])
+        # A secondary of MongoDB asks for each batch, so it crosses the link twice.
+        store.link.one_way_s = LAG_S / 2 if ports else LAG_S
+        yield Datastore(store.name, urls, store.probe_settings("us"), ports)
+
+
+async def sweep_apart(*arguments, **options):
+    """Sweeps in a new process. This one has threads, so it must not fork."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return await asyncio.wrap_future(pool.submit(sweep, *arguments, **options))
