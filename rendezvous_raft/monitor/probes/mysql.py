@@ -150,7 +150,10 @@ class MysqlServer(SqlServer):
         """See `SqlServer.close`."""
         thread, self._thread = self._thread, None
         if thread is not None:
-            await asyncio.get_running_loop().run_in_executor(thread, self._disconnect)
+            # A cancellation would take the call out of the queue, behind a slow statement.
+            closing = asyncio.get_running_loop().run_in_executor(thread, self._disconnect)
+            thread.shutdown(wait=False)
+            await asyncio.shield(closing)
             thread.shutdown()
 
     def _run(self, statement: str, arguments: tuple[Any, ...]) -> list[tuple[Any, ...]]:

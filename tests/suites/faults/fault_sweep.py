@@ -57,6 +57,7 @@ def sweep(scenario, datastore, directory, *, seed, count=None, only=""):
     def run_all(points):
         return _run_all(partial(scenario, datastore, is_strict=not count), points, directory)
 
+    os.environ["SSL_CERT_FILE"] = os.devnull  # PyMySQL would load every CA at each login.
     _import_drivers(datastore)
     runs = run_all([None]) + run_all([None])  # The first one also sets the database up.
     points = sorted(Point(fault, trip) for trip in runs[1].trips for fault in FAULTS)

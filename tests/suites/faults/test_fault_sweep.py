@@ -14,6 +14,9 @@ from fault_sweep import sweep
 from pymongo import AsyncMongoClient
 from support import ordinary_stores
 
+from rendezvous_raft.lab.stores.geo import GeoStoreError
+from rendezvous_raft.lab.stores.sql import find_postgres
+
 pytestmark = pytest.mark.slow
 LAG_S = 0.5
 
@@ -39,6 +42,7 @@ STORES = {
     "redis": ordinary_stores.RedisStore,
     "mongodb": ordinary_stores.MongoDbStore,
 }
+PROGRAMS = dict(zip(STORES, ("postgres", "mariadbd", "redis-server", "mongod"), strict=True))
 
 
 @pytest.mark.timeout(900)
@@ -51,6 +55,7 @@ async def test_a_sample_of_the_fault_points(tmp_path_factory, seed):
             )
         return reads + probes
 
+    require(*STORES)
     async with asyncio.TaskGroup() as group:
         samples = [group.create_task(sample(name)) for name in STORES]
     check([run for one in samples for run in one.result()], reached_share_min=0)
@@ -62,10 +67,19 @@ async def test_a_sample_of_the_fault_points(tmp_path_factory, seed):
 @pytest.mark.parametrize("scenario", [Reads, Probes])
 @pytest.mark.parametrize("name", STORES)
 async def test_every_fault_point(name, scenario, tmp_path, seed):
+    require(name)
     only = os.environ.get("FAULT_POINTS", "")
     async with lagging(name, tmp_path) as datastore:
         runs = await sweep_apart(scenario, datastore, tmp_path, seed=seed, only=only)
     check(runs, reached_share_min=0.7)
+
+
+def require(*names):
+    try:
+        for name in names:
+            find_postgres(PROGRAMS[name])  # It also searches the PATH and /usr/sbin.
+    except GeoStoreError:
+        pytest.skip(f"{PROGRAMS[name]} is not installed")
 
 
 def check(runs, *, reached_share_min):
