@@ -1,7 +1,8 @@
 """Measures what lag and an outage of the cluster cost an application of the gate.
 
 Each line compares the primary with that of the same application without a replica and without
-Rendezvous. The CPU times need an idle machine.
+Rendezvous. The CPU times need an idle machine. Over several runs, the median ratio of each line
+must be at most 1.3 with the default rules, and at most 1.5 with those of `init --fresh`.
 """
 
 from __future__ import annotations
