@@ -31,6 +31,7 @@ from functools import partial, wraps
 from inspect import isawaitable, signature
 from typing import Any, get_args
 
+from rendezvous_raft.client import evidence
 from rendezvous_raft.client.arguments import OnMissing, OnTimeout
 from rendezvous_raft.client.checks import check_policy, check_timeout
 from rendezvous_raft.context import CONTEXT_HEADER, entered_session, serving
@@ -125,6 +126,7 @@ class Reception:
             timeout_s=check_timeout("cookie_timeout", self.cookie_timeout),
             max_age_s=check_timeout("cookie_max_age", self.cookie_max_age),
             is_standalone=is_standalone(),
+            on_unsent=_count_unsent_cookie,
         )
 
 
@@ -298,3 +300,8 @@ RECEIVERS: dict[str, Library] = {
     **kafka.RECEIVERS,
 }
 """What receives the context in each library. The hooks get its `Arrivals` first."""
+
+
+def _count_unsent_cookie() -> None:
+    """Counts a user's next read in advance, because that read may not learn of the write."""
+    evidence.count(evidence.Reason.COOKIE)

@@ -10,7 +10,7 @@ from rendezvous_raft.propagation.calls import Admission, IncomingCall, RequestSt
 from rendezvous_raft.propagation.cookie import TOKEN_HEADER
 from rendezvous_raft.propagation.drops import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.headers import RequestSize, combined
+from rendezvous_raft.propagation.headers import RequestSize, combined, uwsgi_buffer_bytes
 from rendezvous_raft.propagation.nesting import Owner, enclosing_call, is_marked
 
 Scope = MutableMapping[str, Any]
@@ -105,13 +105,17 @@ class ContextMiddleware:
             tokens=tokens,
             paths=paths,
             addresses=_addresses(scope),
+            measure=lambda: _size_of(scope),
         )
 
 
 def _size_of(scope: Scope) -> RequestSize:
+    cookies = _joined(scope, b"cookie", b";")
+    if not (buffer_bytes := uwsgi_buffer_bytes()):  # uWSGI can serve ASGI through a bridge.
+        return RequestSize(cookies=cookies)
     url_bytes = len(scope.get("path", "")) + len(scope.get("query_string", b""))
     header_bytes = sum(len(name) + len(value) + len(": \r\n") for name, value in scope["headers"])
-    return RequestSize(url_bytes + header_bytes, _joined(scope, b"cookie", b";"))
+    return RequestSize(url_bytes + header_bytes, cookies, buffer_bytes)
 
 
 def _decoded(headers: list[tuple[bytes, bytes]]) -> Iterator[tuple[str, str]]:

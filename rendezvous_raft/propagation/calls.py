@@ -230,6 +230,7 @@ class IncomingCall:
         tokens: Its `rendezvous-token` headers, separated by commas.
         paths: Its path with and without the prefix of the application, or a method of gRPC.
         addresses: See `edge.is_among`.
+        measure: Returns the size of an HTTP request.
     """
 
     def __init__(
@@ -243,7 +244,10 @@ class IncomingCall:
         tokens: str = "",
         paths: Iterable[str] = (),
         addresses: Iterable[str] = (),
+        measure: Callable[[], RequestSize] | None = None,
     ) -> None:
+        # `measure` refers to the whole request, which the call must not keep alive.
+        self._size = measure() if measure and admission else None
         self._on_dropped = on_dropped
         self._received, is_damaged = _read(headers, on_dropped) if headers else (None, False)
         self._sent, is_unreadable = self._received, is_damaged
@@ -312,6 +316,8 @@ class IncomingCall:
             self._cookie = admission.cookie
             if self._tokens:
                 self._cookies = self._cookie.with_tokens(self._cookies, self._tokens)
+            elif self._size is not None:
+                self._cookie._cover_unsent(self._size, session)  # noqa: SLF001 - not public
             if self._cookies:
                 self._cookies = self._cookie._with_lost(self._cookies)  # noqa: SLF001 - not public
                 self._cookie.receive(self._cookies, session)

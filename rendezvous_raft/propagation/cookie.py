@@ -17,7 +17,8 @@ application with another secret on the same host name. Each application therefor
 of its value, in a cookie whose name follows from its secret.
 
 A server refuses a request whose headers are too long, and no response can then shrink the cookies.
-So all our cookies share one budget, and checkpoints cover the writes that do not fit.
+So all our cookies share one budget, and checkpoints cover the writes that do not fit. If
+not even the smallest cookie fits, the size of the next request shows that it needs a checkpoint.
 """
 
 from __future__ import annotations
@@ -36,12 +37,7 @@ from rendezvous_raft.context.lineage import Lineage
 from rendezvous_raft.propagation import stamps
 from rendezvous_raft.propagation.caching import Sharing, sharing_of
 from rendezvous_raft.propagation.drops import count_drop, report_drop
-from rendezvous_raft.propagation.headers import (
-    REQUEST_BUFFER_BYTES,
-    RequestSize,
-    room_beside,
-    size_of,
-)
+from rendezvous_raft.propagation.headers import RequestSize, room_beside, size_of
 from rendezvous_raft.propagation.receipts import Receipts
 from rendezvous_raft.system.clock import time
 
@@ -79,6 +75,8 @@ LOST_ON_THE_WAY = (
 )
 
 _NAMES_BYTES = len(f"{NAME}=; {NAME}-01234567=; ")
+_SMALLEST_BYTES = len(f"; {NAME}-01234567=") + BACKUP_BYTES_MIN
+_DELETED = "=; Max-Age=0; Path=/"
 _UNMEASURED = RequestSize()
 _find_values = re.compile(rf";\s*{NAME}=([^;\s]*)").findall
 
@@ -94,7 +92,15 @@ class BrowserCookie:
     """How long the cookie names a request."""
     is_standalone: bool = False
     """Whether no node knows further writes of a request, so that only its markers matter."""
+    on_unsent: Callable[[], None] | None = field(default=None, repr=False, compare=False)
+    """Called if a response has no room to report its write, so that the next read may be stale."""
     _receipts: Receipts = field(default_factory=Receipts, init=False, repr=False, compare=False)
+
+    def _cover_unsent(self, request: RequestSize, session: Session) -> None:
+        """Gives a request fresh reads if its browser has no room for any cookie of ours."""
+        if request.may_lack_room(_SMALLEST_BYTES, _names(self.secret)):
+            session.follow_unknown()
+            session.follow((), patience_s=self.timeout_s)
 
     def _with_lost(self, header: str) -> str:
         """Returns a `Cookie` header with the values that have not arrived. See `receipts.py`."""
@@ -209,18 +215,17 @@ class BrowserCookie:
         as_token = (
             [(TOKEN_HEADER, sent)] if sent and (has_token or len(sent) <= TWICE_BYTES_MAX) else []
         )
-        # Most requests are so short that a lower bound of their room is enough.
-        jar_room = REQUEST_BUFFER_BYTES - request.total_bytes - size_of(own)
-        if jar_room < COOKIES_BYTES_MAX + GROWTH_BYTES:
-            jar_room = request.room_for_cookies(own, _names(self.secret))
+        jar_room = request.room_for_cookies(own, _names(self.secret))
         # A caller without cookies may need either, so it gets the token if a cookie fits beside it.
         keeps_token = has_token or (
             not received and 2 * size_of(as_token) + len(attributes) <= room
         )
         cookie_room = room - size_of(as_token) if keeps_token else room
         cookies = self._cookies(token, attributes, received, room=cookie_room, jar_room=jar_room)
-        if cookies:
+        if has_cookie := any(not text.endswith(_DELETED) for _, text in cookies):
             self._receipts.note(own, received, token)
+        if self.on_unsent and not (as_token if has_token else has_cookie):
+            self.on_unsent()
         if not keeps_token and size_of(cookies) + len(token) > token_room:
             as_token = []
         if not as_token or sent != token:
@@ -268,12 +273,14 @@ class BrowserCookie:
         """Returns headers that replace all our cookies with one that asks for checkpoints."""
         name, line = _backup_name(self.secret), f"{ceil(time() + self.max_age_s)} {CUT}"
         pair = f"{name}={_abridged(_encoded(self.secret, [line]))}"
-        new = {name: pair + attributes} if len(f"; {pair}") <= jar_room else {}
+        new = {name: pair + attributes} if _SMALLEST_BYTES <= jar_room else {}
         headers = [
-            ("set-cookie", new.get(one, f"{one}=; Max-Age=0; Path=/"))
+            ("set-cookie", new.get(one, one + _DELETED))
             for one in _names(self.secret)
             if one in new or f"{one}=" in received
         ]
+        if f"{NAME}=" in received and size_of(headers[:2]) > room:
+            return []  # Readers would prefer the old cookie to the new backup.
         while headers and size_of(headers) > room:
             headers.pop()
         return headers
@@ -461,6 +468,7 @@ def _backup_name(secret: str) -> str:
     return f"{NAME}-{hmac.digest(secret.encode(), b'rendezvous-backup-1', 'sha256')[:4].hex()}"
 
 
+@lru_cache(maxsize=16)
 def _names(secret: str) -> tuple[str, ...]:
     """Returns the names of all cookies of an application, the most important one first."""
     return _backup_name(secret), NAME, *stamps.NAMES

@@ -6,6 +6,7 @@ of each name, either the first or the last. Neither may cost the application its
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
@@ -13,8 +14,10 @@ PROXY_BUFFER_BYTES = 4_096
 """By default, nginx turns a response with more bytes of headers into the status 502."""
 REQUEST_BUFFER_BYTES = 4_096
 """By default, uWSGI refuses a request with more bytes of headers and CGI variables."""
-ESTIMATE_ERROR_BYTES = 64
-"""What middleware may have added to the headers of a request before we measure them."""
+COOKIE_HEADER_BYTES = 8_190 - len("Cookie: \r\n")
+"""By default, gunicorn, nginx and Apache refuse a request with more bytes of cookies."""
+FORM_HEADERS_BYTES = 256
+"""What a form's request has beyond that of the next page, such as `Origin` and `Content-Type`."""
 SERVER_HEADERS_BYTES = 256
 """Room for the status line, and for headers that the server adds later, such as `Date`."""
 REPEATED_BYTES_MAX = 1_024
@@ -25,8 +28,18 @@ class RequestSize(NamedTuple):
     """What a request takes in the buffer of its server."""
 
     total_bytes: int = 0
+    """Its headers and CGI variables. They are measured only if `buffer_bytes` limits them."""
     cookies: str = ""
     """Its `Cookie` header, which is a part of the total."""
+    buffer_bytes: int = 0
+    """The `buffer-size` of uWSGI. 0: another server, which limits only each single header."""
+
+    def may_lack_room(self, cookie_bytes: int, ours: Collection[str]) -> bool:
+        """Returns whether the browser's previous request may have had no room for a cookie."""
+        if not self.buffer_bytes and len(self.cookies) < COOKIE_HEADER_BYTES // 2:
+            return False  # Nearly all requests end here, before their cookies are parsed.
+        form = RequestSize(self.total_bytes + FORM_HEADERS_BYTES, self.cookies, self.buffer_bytes)
+        return form.room_for_cookies((), ours) < cookie_bytes
 
     def room_for_cookies(self, own: Iterable[tuple[str, str]], ours: Collection[str]) -> int:
         """Returns how many bytes our cookies can take if the browser repeats this request.
@@ -39,10 +52,18 @@ class RequestSize(NamedTuple):
         pairs += (text.partition(";")[0] for name, text in own if name.lower() == "set-cookie")
         sizes = {one.partition("=")[0].strip(): len(one.strip()) + len("; ") for one in pairs}
         others = sum(size for name, size in sizes.items() if name not in ours)
-        used, limit = self.total_bytes - len(self.cookies) + others, REQUEST_BUFFER_BYTES
-        while limit + ESTIMATE_ERROR_BYTES < max(used, self.total_bytes):  # The buffer is larger.
+        limit = COOKIE_HEADER_BYTES
+        while limit < max(others - len("; "), len(self.cookies)):  # The limit has been raised.
             limit *= 2
-        return limit - used
+        if self.buffer_bytes:
+            limit = min(limit, self.buffer_bytes - (self.total_bytes - len(self.cookies)))
+        return limit - others
+
+
+def uwsgi_buffer_bytes(default: int = 0) -> int:
+    """Returns the `buffer-size` of the uWSGI that runs this process, or else the default."""
+    size = getattr(sys.modules.get("uwsgi"), "buffer_size", None)
+    return size if isinstance(size, int) else default
 
 
 def combined(

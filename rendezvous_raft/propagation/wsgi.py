@@ -21,7 +21,12 @@ from rendezvous_raft.context import (
 from rendezvous_raft.propagation.calls import Admission, Hold, IncomingCall, RequestStarter
 from rendezvous_raft.propagation.drops import counting_drops
 from rendezvous_raft.propagation.edge import ADDRESS_HEADERS, http_headers
-from rendezvous_raft.propagation.headers import RequestSize, combined
+from rendezvous_raft.propagation.headers import (
+    REQUEST_BUFFER_BYTES,
+    RequestSize,
+    combined,
+    uwsgi_buffer_bytes,
+)
 from rendezvous_raft.propagation.nesting import Owner, enclosing_call, is_marked
 
 if TYPE_CHECKING:
@@ -32,7 +37,9 @@ if TYPE_CHECKING:
 _HEADERS = {"HTTP_RENDEZVOUS_CONTEXT": CONTEXT_HEADER, "HTTP_BAGGAGE": "baggage"}
 _ADDRESSES = ("REMOTE_ADDR", *(f"HTTP_{one.upper().replace('-', '_')}" for one in ADDRESS_HEADERS))
 _is_sent = lru_cache(maxsize=1_000)(
-    re.compile(r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SERVER_|SSL_|UWSGI_").match
+    re.compile(
+        r"HTTP|CONTENT_|DOCUMENT_|PATH_|QUERY_|REMOTE_|REQUEST_|SCRIPT_|SERVER_|SSL_|UWSGI_"
+    ).match
 )
 """Tells the variables that a web server sends from those of the process and of frameworks."""
 
@@ -135,17 +142,22 @@ class ContextMiddleware:
             tokens=tokens,
             paths=paths,
             addresses=filter(None, map(environ.get, _ADDRESSES)),
+            measure=lambda: _size_of(environ),
         )
 
 
 def _size_of(environ: WSGIEnvironment) -> RequestSize:
     """Measures a request as uWSGI does: each variable takes four bytes for its two lengths."""
+    cookies = environ.get("HTTP_COOKIE", "")
+    buffer_bytes = uwsgi_buffer_bytes(REQUEST_BUFFER_BYTES if "uwsgi.version" in environ else 0)
+    if not buffer_bytes:
+        return RequestSize(cookies=cookies)
     sizes = [
         len(name) + len(value) + 4
         for name, value in environ.items()
         if type(value) is type(name) is str and _is_sent(name)
     ]
-    return RequestSize(sum(sizes), environ.get("HTTP_COOKIE", ""))
+    return RequestSize(sum(sizes), cookies, buffer_bytes)
 
 
 def _write_later(hold: Hold, write: Callable[[bytes], object], part: bytes) -> object:

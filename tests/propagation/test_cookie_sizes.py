@@ -12,11 +12,13 @@ from rendezvous_raft.propagation import asgi, cookie, stamps, wsgi
 from rendezvous_raft.protocol.ids import IdFactory
 
 SITE = cookie.BrowserCookie(secret="s" * 16, timeout_s=1, max_age_s=600)
+UWSGI = {"uwsgi.version": b"2"}
 ORIGIN = "p.12345678.12345678.0123456789"
 
 
 class Browser:
-    def __init__(self, other_bytes=0, site=SITE):
+    def __init__(self, other_bytes=0, site=SITE, server=UWSGI):
+        self.server = server
         self.jar, self.needed, self.site = {"other": "x" * other_bytes}, set(), site
         self.edge = Arrivals(start_requests=True, cookie=site)
 
@@ -46,6 +48,7 @@ class Browser:
             return []
 
         environ = self.variables() | {"OF_THE_PROCESS": "x" * 2_000, "wsgi.url_scheme": "https"}
+        environ |= self.server
         wsgi.ContextMiddleware(app, admission=self.edge)(environ, lambda _, new: self.keep(new))
 
     def keep(self, headers):
@@ -54,8 +57,12 @@ class Browser:
             if "Max-Age=0" in text:
                 del self.jar[name]
 
-    def protection(self, site=None):
-        (site or self.site).receive(self.header(), page := Session.private("page"))
+    def protection(self):
+        def app(*_):
+            return [current_session()]
+
+        environ = self.variables() | self.server | {"PATH_INFO": "/" * 300}
+        (page,) = wsgi.ContextMiddleware(app, admission=self.edge)(environ, None)
         if page.earlier is None:
             return "none"
         named = {marker for one in page.earlier.sessions for marker in one.markers}
@@ -72,17 +79,39 @@ def drops(monkeypatch):
 
 
 @pytest.mark.parametrize("count", [1, 3, 12])
-def test_a_request_that_fits_without_our_cookies_fits_with_them(drops, monkeypatch, count):
+def test_a_request_that_fits_without_our_cookies_fits_with_them(monkeypatch, count):
     monkeypatch.setattr(cookie, "time", lambda: now_s)
     for other_bytes in (*range(0, 3_400, 89), *range(3_460, 3_535, 7)):
         browser, now_s = Browser(other_bytes), 1_800_000_000
-        has_room = browser.request_bytes() <= 4_096 - 60
         for _ in range(10):
-            drops.clear()
             browser.post(count)
             assert browser.request_bytes() <= 4_096
             now_s += 65
-            assert browser.protection() != "none" if has_room else drops
+            assert browser.protection() != "none"
+
+
+@pytest.mark.parametrize("limit", [8_180, 16_360])
+def test_other_servers_limit_only_the_cookie_header(limit):
+    for header_bytes in (*range(limit - 2_000, limit, 97), *range(limit - 70, limit + 1)):
+        browser = Browser(header_bytes - len("other="), server={})
+        for _ in range(2):
+            browser.post()
+            assert len(browser.header()) <= limit
+            assert browser.protection() != "none"
+
+
+@pytest.mark.parametrize("has_old_cookie", [False, True])
+def test_a_write_that_a_full_response_cannot_report_is_counted(has_old_cookie):
+    unsent, outcomes = [], set()
+    site = replace(SITE, on_unsent=lambda: unsent.append(1))
+    for own_bytes in range(2_900, 4_200, 11):
+        browser = Browser(site=site)
+        if has_old_cookie:
+            browser.post()
+        unsent.clear()
+        browser.post(own=[("Link", "x" * own_bytes)])
+        outcomes.add((browser.protection(), len(unsent)))
+    assert outcomes == {("markers", 0), ("checkpoint", 0), ("none", 1)}
 
 
 @pytest.mark.parametrize("own_bytes", [0, 2_700, 3_100])
@@ -103,9 +132,12 @@ def test_old_requests_that_have_sent_tasks_matter_only_to_a_cluster(drops, is_st
     assert (browser.protection(), drops) == (expected, [])
 
 
-@pytest.mark.parametrize("other_bytes", [0, 1_500, 4_000])
-def test_a_browser_with_room_needs_no_checkpoint(drops, other_bytes):
-    browser = Browser(other_bytes)
+@pytest.mark.parametrize(
+    ("other_bytes", "server"),
+    [(0, UWSGI), (1_500, UWSGI), *((size, {}) for size in (2_600, 3_700, 6_000, 9_000))],
+)
+def test_a_browser_with_room_needs_no_checkpoint(drops, other_bytes, server):
+    browser = Browser(other_bytes, server=server)
     browser.post(), browser.post()
     assert (browser.protection(), drops) == ("markers", [])
 
@@ -144,7 +176,7 @@ def test_two_applications_together_fit_and_keep_their_writes():
         assert "none" not in {first.protection(), second.protection()}
 
 
-@pytest.mark.parametrize(("other_bytes", "expected"), [(0, "markers"), (3_900, "checkpoint")])
+@pytest.mark.parametrize(("other_bytes", "expected"), [(3_900, "markers"), (7_900, "checkpoint")])
 async def test_asgi_measures_the_request_too(other_bytes, expected):
     async def app(_scope, _receive, send):
         browser.write(1)
@@ -153,7 +185,7 @@ async def test_asgi_measures_the_request_too(other_bytes, expected):
     async def keep(message):
         browser.keep((name.decode(), text.decode()) for name, text in message["headers"])
 
-    browser = Browser(other_bytes)
+    browser = Browser(other_bytes, server={})
     scope = {"type": "http", "headers": [(b"cookie", browser.header().encode())]}
     await asgi.ContextMiddleware(app, admission=browser.edge)(scope, None, keep)
     assert browser.protection() == expected
