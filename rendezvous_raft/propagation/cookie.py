@@ -273,7 +273,7 @@ class BrowserCookie:
         """Returns headers that replace all our cookies with one that asks for checkpoints."""
         name, line = _backup_name(self.secret), f"{ceil(time() + self.max_age_s)} {CUT}"
         pair = f"{name}={_abridged(_encoded(self.secret, [line]))}"
-        new = {name: pair + attributes} if _SMALLEST_BYTES <= jar_room else {}
+        new = {name: pair + attributes} if jar_room >= _SMALLEST_BYTES else {}
         headers = [
             ("set-cookie", new.get(one, one + _DELETED))
             for one in _names(self.secret)

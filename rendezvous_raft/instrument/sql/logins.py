@@ -1,38 +1,35 @@
-"""Makes our twins give way to the logins of the application.
+"""Makes Rendezvous's connections give way to the logins of the application.
 
-Before a login to a server with little room, the process closes one twin. If the server refuses the
-login because it is full, the process closes all its twins there, and repeats the login. The twins
-may also belong to other processes, which notice a full server within `room.CHECK_S`.
+If a full server refuses a login, the process closes its own connections there, and may repeat the
+login (rule 4 of `pool_policy.py`). The refusal precedes every statement, so a retry is safe.
 
-A server that stays full for longer is not full because of us. The application then gets the
-driver's error, and its next logins fail without a delay. That lasts only while the refusals
-continue, because other processes open twins again as soon as the server has room.
+A server that still refuses the last attempt is full for other reasons. For as long as its refusals
+continue, logins then fail without waiting for other processes. A login that succeeds in between
+changes nothing, because an overloaded server accepts some logins too.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress as ignore
+from fnmatch import fnmatchcase
+from functools import lru_cache
 from typing import Any
 
+from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.instrument.sql.factories import addresses_in
+from rendezvous_raft.instrument.sql.following import is_named_as_replica
 from rendezvous_raft.instrument.sql.link import Address
+from rendezvous_raft.instrument.sql.pool_policy import retry_pause_s
 from rendezvous_raft.instrument.sql.room import is_full
 from rendezvous_raft.instrument.sql.tracked import Owner
 from rendezvous_raft.instrument.sql.twin import is_in_login
-from rendezvous_raft.instrument.sql.twins import twins
+from rendezvous_raft.instrument.sql.twins import ROOMS_MAX, twins
 from rendezvous_raft.system import Logger, clock
+from rendezvous_raft.tracking.backoff import Backoff
 from rendezvous_raft.tracking.flavors import resolved
-
-PAUSES_S = (0.05, 0.2, 0.5, 0.75, 1.0, 1.5)
-"""The pauses between the attempts of a refused login."""
-INTERRUPT_S = 0.7
-"""When a login has waited so long, the process also gives up the queries that its twins run."""
-FULL_S = 2.0
-"""After all attempts have failed, how long each refusal shows that the server is still full."""
-WARNING_S = 30.0
-"""The shortest interval between two warnings."""
 
 Servers = Callable[[], Iterable[Address]]
 """Returns where a login goes. Most logins never need to know."""
@@ -48,28 +45,30 @@ async def log_in(
     is_async: bool = False,
     sleep: Callable[[float], None] | None = None,
 ) -> Any:
-    """Returns the result of a driver's `connect`. Without asyncio, it never suspends."""
+    """Returns the result of a driver's `connect`. Without asyncio, it never suspends.
+
+    `sleep` pauses a synchronous caller in a way that lets its event loop run.
+    """
     if is_in_login.get():
         return await connect() if is_async else connect()
     token = is_in_login.set(True)
     try:
-        if twins.are_in_the_way():
-            twins.give_way(_places(servers))
-        attempt = 0
+        twins.give_way(lambda: {one.place for one in _addresses(servers)})
+        refusals_s: list[float] = []
         while True:
             try:
-                connection = await connect() if is_async else connect()
+                return await connect() if is_async else connect()
             except Exception as error:
-                if not (is_full(error) and _make_room(owner, _places(servers), attempt)):
+                if not is_full(error):
                     raise
-            else:
-                if full_until_s := owner.primaries.full_until_s:
-                    full_until_s.pop(_places(servers), None)
-                return connection
-            await resolved(
-                (clock.sleep_async if is_async else sleep or time.sleep)(PAUSES_S[attempt])
-            )
-            attempt += 1
+                refusals_s.append(clock.monotonic())
+                blocks_loop = not (is_async or sleep) and asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
+                pause_s = _make_room(
+                    owner, _addresses(servers), refusals_s, blocks_loop=blocks_loop
+                )
+                if pause_s is None:
+                    raise
+            await resolved((clock.sleep_async if is_async else sleep or time.sleep)(pause_s))
     finally:
         with ignore(ValueError):  # The garbage collector ends an abandoned task.
             is_in_login.reset(token)
@@ -80,39 +79,57 @@ def named_in(options: Callable[[], Mapping[str, Any]], *, is_mysql: bool) -> Ser
     return lambda: addresses_in(options(), is_mysql=is_mysql)
 
 
-def _places(servers: Servers) -> frozenset[str]:
+def _addresses(servers: Servers) -> list[Address]:
     try:
-        return frozenset(one.place for one in servers())
+        return list(servers())
     except Exception:  # noqa: BLE001 - the driver reports invalid arguments
-        return frozenset()
+        return []
 
 
-def _make_room(owner: Owner, places: frozenset[str], attempt: int) -> bool:
-    """Closes our twins after a refusal. Returns whether the login should be repeated."""
-    known, now_s = owner.primaries, clock.monotonic()
-    if attempt == len(PAUSES_S):
-        known.full_until_s = {
-            key: end for key, end in known.full_until_s.copy().items() if now_s < end
-        }
-        known.full_until_s[places] = now_s + FULL_S
-        return False
-    interrupts = sum(PAUSES_S[:attempt]) >= INTERRUPT_S
-    had_twins = twins.vacate(places, PAUSES_S[attempt], interrupts=interrupts)
-    if is_still_full := now_s < known.full_until_s.get(places, 0.0):
-        known.full_until_s[places] = now_s + FULL_S
-    others_may_have_twins = (
-        any(rule.when_late == "primary" or rule.fresh for rule in owner.rules)
-        and not owner.reader.observes
-        and not is_still_full
+def _make_room(
+    owner: Owner, servers: list[Address], refusals_s: list[float], *, blocks_loop: bool
+) -> float | None:
+    """Closes our connections after a refusal. Returns the pause before a retry, if one follows."""
+    places, retries = frozenset(one.place for one in servers), len(refusals_s) - 1
+    overload = _overload_of(places)
+    is_used = not owner.reader.observes and any(_may_use(rule, servers) for rule in owner.rules)
+    pause_s = retry_pause_s(
+        retries,
+        refusals_s[-1] - refusals_s[0],
+        has_released=twins.vacate(places, interrupts=retries > 0),
+        others_may_hold=is_used and (retries > 0 or not overload.is_active),
+        blocks_loop=blocks_loop,
     )
-    if not (attempt or had_twins or others_may_have_twins):
-        return False
-    if now_s >= known.next_warning_s:
-        known.next_warning_s = now_s + WARNING_S
-        _log.warning(
-            "%s has no connection left for the application. Rendezvous closes its own connections"
-            " there, and repeats the login for up to %g s. Raise the server's connection limit",
-            ", ".join(sorted(places)) or "A SQL server",
-            sum(PAUSES_S),
-        )
-    return True
+    if pause_s is not None:
+        _warn_once(places)
+    elif overload.is_active or (retries and not blocks_loop):
+        overload.note_timeout()
+    return pause_s
+
+
+def _may_use(rule: Rule, servers: list[Address]) -> bool:
+    """Returns whether a rule can make processes connect to any database of these servers."""
+
+    def may_be_primary(one: Address) -> bool:
+        names = (name.rpartition("/")[0] or name for name in rule.servers)
+        is_served = any(fnmatchcase(f"{one.host}:{one.port}", name) for name in names)
+        is_served |= rule.serves(one.server) or rule.primary_address == one[:2]
+        return not one.host or (is_served and not is_named_as_replica(rule, one))
+
+    connects = rule.when_late == "primary" or rule.fresh
+    return connects and (not servers or any(map(may_be_primary, servers)))
+
+
+@lru_cache(maxsize=ROOMS_MAX)
+def _overload_of(_places: frozenset[str]) -> Backoff:
+    """Returns what remembers that these servers are full without any connection of ours."""
+    return Backoff()
+
+
+@lru_cache(maxsize=ROOMS_MAX)
+def _warn_once(places: frozenset[str]) -> None:
+    _log.warning(
+        "%s has no connection left for the application. Rendezvous closes its own connections"
+        " there, and repeats the login for up to 0.5 s. Raise the server's connection limit",
+        ", ".join(sorted(places)) or "A SQL server",
+    )

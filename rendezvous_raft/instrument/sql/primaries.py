@@ -58,10 +58,6 @@ class Primaries:
     """The poolers that have led to a replica."""
     abandoned: set[str] = field(default_factory=set)
     """Each `Address.server` where a checkpoint that we have given up may still be waiting."""
-    full_until_s: dict[frozenset[str], float] = field(default_factory=dict)
-    """By the servers of a login: until when they count as full without our twins."""
-    next_warning_s: float = 0.0
-    """When the log may report another refused login."""
     _calls: dict[tuple[Address, bool], RepeatedCall] = field(default_factory=dict)
     _with_factory: dict[tuple[Address, bool], Factory] = field(default_factory=dict)
     _samples: dict[tuple[str, str], tuple[float, list[str]]] = field(default_factory=dict)

@@ -61,7 +61,7 @@ from rendezvous_raft.instrument.sql.settings import (
 from rendezvous_raft.instrument.sql.statements import Step
 from rendezvous_raft.instrument.sql.tracked import Owner
 from rendezvous_raft.instrument.sql.twin import Twin
-from rendezvous_raft.instrument.sql.twins import is_retired, twins
+from rendezvous_raft.instrument.sql.twins import twins
 from rendezvous_raft.shims.sql_drivers import error_code
 from rendezvous_raft.system import Logger, clock
 from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
@@ -218,7 +218,7 @@ class Move:
                 _is_of_query(error) if is_sent else isinstance(error, RendezvousError)
             ):
                 if self._check and twin.link.dialect.is_mysql:  # No rollback undoes a variable.
-                    twin.retires_s = 0.0
+                    twin.is_unwanted = True
                 await self._release(twin, route, rolls_back=True, is_wrapped=lookout.is_wrapped)
                 raise
             # The message of a query's error can quote the application's data.
@@ -612,7 +612,7 @@ class Move:
         self, twin: Twin, route: Route, *, rolls_back: bool = False, is_wrapped: bool = False
     ) -> None:
         """Gives a twin back. The request's next read may join its transaction."""
-        rolls_back |= clock.monotonic() >= twin.began_s + TRANSACTION_S_MAX or is_retired(twin)
+        rolls_back |= clock.monotonic() >= twin.began_s + TRANSACTION_S_MAX or twin.must_close()
         try:
             if is_wrapped or (rolls_back and twin.transaction is not None):
                 with twin.within(ATTEMPT_S_MIN):

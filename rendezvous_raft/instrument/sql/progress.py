@@ -19,8 +19,9 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from rendezvous_raft.instrument.sql.pool_policy import CHECK_S, may_fill
 from rendezvous_raft.instrument.sql.primaries import Visit
-from rendezvous_raft.instrument.sql.room import CHECK_S, SMALL_LIMIT, is_full
+from rendezvous_raft.instrument.sql.room import is_full
 from rendezvous_raft.instrument.sql.twin import Limit, Twin, is_in_login, unpatched
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import silence
@@ -77,9 +78,7 @@ def _pause_s(worked_s: float) -> float:
 
 def _interval_s_max(twin: Twin) -> float:
     """Returns how soon a query has to notice that its server is full."""
-    room = twin.room
-    may_fill = not room.is_pooled and (room.is_tight or room.limit <= SMALL_LIMIT)
-    return CHECK_S if may_fill else math.inf
+    return CHECK_S if may_fill(twin.room) else math.inf
 
 
 @dataclass(slots=True)
@@ -127,7 +126,7 @@ class _Questions:
 
     async def _ask(self) -> bool:
         twin = self.twin
-        other = Twin(twin.address, None, twin.loop)
+        other = Twin(twin.address, twin.loop)
         is_in_login.set(True)
         async with twin.reopen() as other.link:
             self.limit.deadline_s = max(self.limit.deadline_s, clock.monotonic() + self.step_s)

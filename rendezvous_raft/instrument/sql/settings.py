@@ -23,6 +23,7 @@ from rendezvous_raft.instrument.sql.factories import Misfit
 from rendezvous_raft.instrument.sql.room import POSTGRES_USAGE, mysql_usage
 from rendezvous_raft.instrument.sql.statements import HIDDEN, Statement
 from rendezvous_raft.instrument.sql.twin import Twin
+from rendezvous_raft.system import clock
 
 _SETTER = "set_config"
 """Stands among the variables of a database in which some function changes a setting."""
@@ -70,7 +71,7 @@ class PostgresSettings:
         ((user, used, defaults),) = await twin.link.run(_ADMISSION)
         if user != self.kind[0]:
             raise Misfit(_OTHER_USER)
-        twin.room.note_usage(used)
+        twin.room.note_usage(used, clock.monotonic())
         twin.defaults = json.loads(bytes.fromhex(defaults))
         ((backend, twin.identity),) = await twin.link.run(IDENTIFY)
         twin.note_backend(backend)
@@ -95,7 +96,7 @@ class PostgresSettings:
             await link.run("RESET ALL")
         ((backend, _),) = await link.run(query)
         if twin.backend not in {0, int(backend)}:
-            twin.room.note_multiplexing()
+            twin.room.multiplexed_s = clock.monotonic()
         twin.backend = twin.last_backend = int(backend)
 
     async def check_for(self, _: Aside, statement: Statement) -> str:
@@ -163,7 +164,7 @@ class MysqlSettings:
         twin.note_backend(backend)
         if account.partition("@")[0] != self.rights[0].partition("@")[0]:
             raise Misfit(_OTHER_USER)
-        twin.room.note_usage(used)
+        twin.room.note_usage(used, clock.monotonic())
         if not twin.identity:  # also if a proxy has let a replica answer for the settings
             raise Different("it is no primary")
         rights = account, *_privileges(await run(_MYSQL_GRANTS))
@@ -223,7 +224,7 @@ IDENTIFY = """SELECT pg_backend_pid()::text,
 _ADMISSION = f"""
 SELECT session_user::text, {POSTGRES_USAGE}, (
   SELECT encode(convert_to(json_object_agg(name, CASE name WHEN 'client_encoding' THEN setting
-    WHEN 'client_connection_check_interval' THEN '1s' ELSE boot_val END)::text, 'UTF8'), 'hex')
+    WHEN 'client_connection_check_interval' THEN '100' ELSE boot_val END)::text, 'UTF8'), 'hex')
   FROM pg_catalog.pg_settings WHERE context = 'user' AND {_IS_COPIED} OR name = 'client_encoding'
     OR name = 'client_connection_check_interval' AND setting = '0' AND version() ~ 'linux')"""
 _CALLS_CURRENT_SETTING = "':funcid (2077|2078|3294) '"

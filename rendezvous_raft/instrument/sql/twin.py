@@ -24,10 +24,11 @@ from functools import partial
 from typing import Any
 
 from rendezvous_raft.context import Session
+from rendezvous_raft.instrument.sql import pool_policy
 from rendezvous_raft.instrument.sql.catalog import Rows
 from rendezvous_raft.instrument.sql.factories import Factory, Target
 from rendezvous_raft.instrument.sql.link import Address, Link, Reopen
-from rendezvous_raft.instrument.sql.room import Room
+from rendezvous_raft.instrument.sql.room import POSTGRES_USAGE, mysql_usage
 from rendezvous_raft.system import clock
 from rendezvous_raft.tracking import silence
 from rendezvous_raft.tracking.blocks import suppress
@@ -36,17 +37,11 @@ from rendezvous_raft.tracking.flavors import run_now
 CHECKPOINTS = "checkpoints"
 """The `Address.role` of the twins for checkpoints."""
 LOGIN_S_MAX = 15.0
-"""How long a login with asyncio may continue after its read has given up."""
-LIFE_S = 60.0
-"""How long a twin serves, and so relies on the configuration and grants that it has found."""
-LINGER_S = 0.025
-"""How long an idle twin keeps its transaction, and so a connection of a pooler."""
-LONG_LINGER_S = 0.25
-"""The same without a pooler, or for a request whose reads have turned out to be further apart."""
+"""How long a login with asyncio may continue after its read has given up. Fresh reads: a slow login
+serves the next request. No harm: logins to a silent server must not pile up."""
 WATCH_S = 0.1
-"""By how much a twin can exceed a time limit."""
-WATCHDOG_IDLE_S = 1.0
-"""When the thread that enforces the limits ends, if it has nothing to watch."""
+"""By how much a connection can exceed a time limit. No harm: an interrupted query must free its
+place before the last attempt of a refused login."""
 
 is_in_login: ContextVar[bool] = ContextVar("rendezvous_login", default=False)
 """Whether `logins.py` leaves a login alone: it is ours, or an outer hook has seen it."""
@@ -69,17 +64,13 @@ class Limit:
 
 
 @dataclass(eq=False, slots=True)
-class Twin:
-    """One connection of ours."""
+class Twin(pool_policy.Slot):
+    """A connection that Rendezvous opens to a primary, for fallback reads or checkpoints."""
 
     address: Address = field(repr=False)
-    kind: Hashable
-    """What a read must have in common with the first one to use this twin too."""
     loop: asyncio.AbstractEventLoop | None
-    room: Room = field(default_factory=Room)
     factory: Factory | None = None
     """What has opened it. None: it is not open."""
-    created_s: float = field(default_factory=lambda: clock.monotonic())
     link: Link = field(init=False)
     reopen: Reopen = field(init=False, repr=False)
     state: Hashable = field(default=None, repr=False)
@@ -94,9 +85,6 @@ class Twin:
     """When that transaction began."""
     checked: tuple[str, Rows] | None = field(default=None, repr=False)
     """A query of its settings, and what that query returns in this transaction."""
-    linger_s: float = LINGER_S
-    lapsed: Hashable = field(default=None, repr=False)
-    """The `state` that it has lost by being idle."""
     defaults: dict[str, str | None] = field(default_factory=dict)
     """The settings that undo the configuration of its server."""
     statements: dict[str, str] = field(default_factory=dict, repr=False)
@@ -108,25 +96,26 @@ class Twin:
     is_pooled: bool = False
     last_backend: int = 0
     """The id of the server connection that has last answered, also behind a pooler."""
-    is_in_upkeep: bool = False
-    """Whether `twins.py` is using it for one statement."""
     has_yielded: bool = False
     """Whether its query was given up to free a connection for the application."""
     is_blocked: bool = False
     """Whether its query was last seen waiting for a lock."""
-    idle_s_max: float = 0.0
-    retires_s: float = field(default_factory=lambda: clock.monotonic() + LIFE_S)
     is_new: bool = True
-    is_admitted: bool = False
-    """Whether its server has turned out to have room for it."""
     has_expired: bool = False
-    idle_since_s: float | None = None
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
 
+    def __post_init__(self) -> None:
+        self.created_s = clock.monotonic()
+        self.is_for_checkpoints = self.address.role == CHECKPOINTS
+
     @property
-    def is_for_checkpoints(self) -> bool:
-        """Whether it commits checkpoints. All other twins run the application's queries."""
-        return self.address.role == CHECKPOINTS
+    def can_send(self) -> bool:
+        """False while its event loop does not run."""
+        return self.loop is None or self.loop.is_running()
+
+    def must_close(self) -> bool:
+        """Returns whether the policy allows it no further read."""
+        return pool_policy.must_close(self, clock.monotonic(), can_check=self.can_send)
 
     async def open(self, target: Target, timeout_s: float, keep: Callable[[Twin], None]) -> None:
         """Logs in, unless it is open already.
@@ -143,7 +132,7 @@ class Twin:
         if self.factory == target.factory:
             return
         self.close()
-        new, context = Twin(self.address, self.kind, self.loop, self.room), copy_context()
+        new, context = Twin(self.address, self.loop, kind=self.kind, room=self.room), copy_context()
         new.reopen, new.factory = partial(target.factory.open, target.address), target.factory
         login, is_late = new._begin_login(timeout_s), False
 
@@ -205,8 +194,17 @@ class Twin:
     def note_transaction(self, transaction: Hashable) -> None:
         """Notes that a statement has begun a transaction."""
         self.transaction, self.began_s, self.checked = transaction, clock.monotonic(), None
-        is_brief = self.is_pooled and self.state != self.lapsed
-        self.linger_s = LINGER_S if is_brief else LONG_LINGER_S
+
+    async def check_usage(self) -> None:
+        """Asks the server how full it is, outside a transaction. Raises the error of the driver."""
+        link, usage = self.link, POSTGRES_USAGE
+        if link.dialect.is_mysql:
+            usage = mysql_usage(is_mariadb="MariaDB" in link.connection.get_server_info())
+        query = f"SELECT {usage} LIMIT 1"
+        ((answer,),) = await link.run(self.planned_once(query) if self.is_admitted else query)
+        if not link.has_autocommit():
+            await link.end("ROLLBACK")
+        self.room.note_usage(answer, clock.monotonic())
 
     def planned_once(self, query: str, prefix: str = "rendezvous") -> str:
         """Returns what runs a query as a prepared statement, because planning costs the most.
@@ -259,12 +257,12 @@ class _Watchdog:
         """Starts anew, as in a child process."""
         self._watched: dict[_socket.socket, tuple[Twin, Limit]] = {}
         self._lock = unpatched("allocate_lock")()
-        self._is_running, self._used_s = False, 0.0
+        self._is_running = False
 
     def watch(self, socket: _socket.socket, twin: Twin, limit: Limit) -> None:
         """Shuts the socket of a twin down at the deadline, unless it was released."""
         with self._lock:
-            self._watched[socket], self._used_s = (twin, limit), clock.monotonic()
+            self._watched[socket] = twin, limit
             if not self._is_running:
                 unpatched("start_new_thread")(self._run, (unpatched("allocate_lock")(),))
                 self._is_running = True
@@ -299,7 +297,7 @@ class _Watchdog:
                         twin.has_expired = True
                         with ignore(OSError):
                             socket.shutdown(_socket.SHUT_RDWR)
-                if not self._watched and now_s > self._used_s + WATCHDOG_IDLE_S:
+                if not self._watched:
                     self._is_running = False
                     return
 

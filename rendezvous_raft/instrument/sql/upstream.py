@@ -500,7 +500,7 @@ async def _admit(twin: Twin) -> None:
     """Raises `NoRoom` if a new twin has to close. Closing frees nothing behind a pooler."""
     if not (twin.is_pooled or twin.room.is_hidden):
         try:
-            await twin.room.check(twin.link)
+            await twin.check_usage()
         except Exception:
             if twin.has_expired or twin.link.status() is Status.LOST:
                 raise

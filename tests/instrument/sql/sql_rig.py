@@ -36,7 +36,12 @@ from support.waiting import until_sync
 
 from rendezvous_raft import DeadlineExceeded
 from rendezvous_raft.instrument import suppress
-from rendezvous_raft.instrument.sql import MysqlInstrumentor, PostgresInstrumentor, SqlRule, twins
+from rendezvous_raft.instrument.sql import (
+    MysqlInstrumentor,
+    PostgresInstrumentor,
+    SqlRule,
+    pool_policy,
+)
 from rendezvous_raft.instrument.sql.instrumentors import adapter
 from rendezvous_raft.instrument.sqlalchemy import SqlAlchemyInstrumentor
 from rendezvous_raft.lab.stores.geo import GeoStoreError
@@ -513,6 +518,5 @@ class Connection:
 
 def keep_idle_twins(monkeypatch):
     """Lets idle connections to the primary stay open, and run no periodic check."""
-    monkeypatch.setattr(twins, "IDLE_S", 240.0)
-    monkeypatch.setattr(twins, "LONG_IDLE_S", 240.0)
-    monkeypatch.setattr(twins, "CHECK_S", float("inf"))
+    for name in ("IDLE_S", "TURN_S", "CHECK_S", "QUICK_CHECK_S"):
+        monkeypatch.setattr(pool_policy, name, float("inf"))

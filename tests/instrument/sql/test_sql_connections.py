@@ -15,9 +15,11 @@ import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from contextvars import copy_context
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg
@@ -30,9 +32,10 @@ from support.waiting import until_sync
 
 from rendezvous_raft.devcluster.delay_link import DelayLink
 from rendezvous_raft.instrument import fresh
-from rendezvous_raft.instrument.sql import factories, logins, primary, twins
+from rendezvous_raft.instrument.sql import factories, logins, pool_policy, primary
 from rendezvous_raft.lab.stores.sql import _without_root
-from rendezvous_raft.tracking import checkpoints, silence
+from rendezvous_raft.tracking import backoff, checkpoints, silence
+from rendezvous_raft.tracking.flavors import run_now
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -69,18 +72,18 @@ class Account:
 @pytest.fixture
 def account(rig, monkeypatch):
     Application(rig, monkeypatch)  # forgets the engines of earlier tests
-    forget_warnings(primary)
+    forget_warnings(primary), forget_warnings(logins)
     return Account(rig)
 
 
 @pytest.fixture
 def patient(monkeypatch):
     """Keeps idle connections open, and lets no time limit depend on the machine's load."""
-    for name in ("IDLE_S", "LONG_IDLE_S"):
-        monkeypatch.setattr(twins, name, 240.0)
+    for name in ("IDLE_S", "LOGIN_WAIT_S"):
+        monkeypatch.setattr(pool_policy, name, 240.0)
     monkeypatch.setattr(primary, "ATTEMPT_S_MIN", 60.0)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    monkeypatch.setattr(logins, "PAUSES_S", (0.1,) * 200)
+    monkeypatch.setattr(pool_policy, "RETRIES_AT_S", [n / 10 for n in range(1, 200)])
 
 
 def instrument(rig, **changes):
@@ -97,7 +100,7 @@ def instrument(rig, **changes):
     always="mysqlclient",
 )
 def test_the_application_gets_every_connection_of_its_limit(rig, account, patient, monkeypatch):
-    monkeypatch.setattr(twins, "CHECK_S", 240.0)
+    monkeypatch.setattr(pool_policy, "QUICK_CHECK_S", 240.0)
     instrument(rig, is_in_driver=False)
     account.connect(1)
     with request(), fresh():
@@ -107,8 +110,7 @@ def test_the_application_gets_every_connection_of_its_limit(rig, account, patien
 
 
 @using(["postgresql+psycopg", "postgresql+psycopg2"])
-def test_idle_connections_plan_their_check_for_room_once(rig, account, patient, monkeypatch):
-    monkeypatch.setattr(twins, "CHECK_S", 0.1)
+def test_idle_connections_plan_their_check_for_room_once(rig, account, patient):
     instrument(rig, is_in_driver=False)
     account.connect(1)
     rig.servers.unseen(BUMP)
@@ -125,10 +127,10 @@ OTHER_PROCESS = """
 import sys, sqlalchemy
 from rendezvous_raft.instrument import fresh
 from rendezvous_raft.instrument.sql import *
-from rendezvous_raft.instrument.sql import primary, twins
+from rendezvous_raft.instrument.sql import pool_policy, primary
 from rendezvous_raft.tracking import checkpoints
 
-twins.IDLE_S = twins.LONG_IDLE_S = primary.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
+pool_policy.IDLE_S = primary.ATTEMPT_S_MIN = checkpoints.ANSWER_S = 240.0
 rule = SqlRule(service="shop", regions=["us"], when_late="primary", pairs=[sys.argv[3:]])
 kind = MysqlInstrumentor if "mysql" in sys.argv[1] else PostgresInstrumentor
 kind([rule], standalone=True).instrument()
@@ -172,8 +174,8 @@ def test_a_slow_fallback_gives_its_connection_to_a_login(rig, account, patient, 
 
 @using(BOTH)
 def test_a_server_that_is_full_without_us_delays_only_one_login(rig, account, monkeypatch):
-    monkeypatch.setattr(logins, "PAUSES_S", (0.0, 0.0))
-    monkeypatch.setattr(logins, "FULL_S", 240.0)
+    monkeypatch.setattr(pool_policy, "LOGIN_WAIT_S", 240.0)
+    monkeypatch.setattr(backoff, "PAUSE_S_MAX", 240.0)
     proxy = rig.enter_context(Proxy(account.primary))
     first, *_ = account.connect(LIMIT)
 
@@ -188,11 +190,36 @@ def test_a_server_that_is_full_without_us_delays_only_one_login(rig, account, mo
     assert refusal(proxy.url.replace(account.name, "nobody"))[1] == 1
     assert [refusal(), refusal()] == [(plain, 3), (plain, 1)]
 
-    # Once the server has had room, the twins of other processes may be what fills it.
+    # An overloaded server accepts some logins, and the others must still fail at once.
     first.close()
     until_sync(lambda: account.connections() < LIMIT)
     rig.connect(url=proxy.url)
+    assert refusal() == (plain, 1)
+
+    # After the overload, our connections in other processes may be what fills the server.
+    later_s = backoff.clock.monotonic() + 241
+    monkeypatch.setattr(backoff, "clock", SimpleNamespace(monotonic=lambda: later_s))
     assert refusal() == (plain, 3)
+
+
+@pytest.mark.parametrize("reason", ["replica", "other server", "no fallback", "event loop"])
+@using(["psycopg"])
+def test_a_login_fails_at_once_if_waiting_is_useless_or_freezes_a_loop(rig, account, reason):
+    proxy = rig.enter_context(Proxy(account.primary))
+    account.connect(LIMIT)
+    changes = {
+        "replica": {"pairs": [[rig.servers.pair[0], address_of(proxy.url)]]},
+        "other server": {"servers": rig.servers.pair},
+        "no fallback": {"when_late": "wait"},
+    }
+    instrument(rig, **changes.get(reason, {}))
+
+    async def view():
+        psycopg.connect(proxy.url)
+
+    with pytest.raises(psycopg.OperationalError, match="too many connections"):
+        (asyncio.run if reason == "event loop" else run_now)(view())
+    assert proxy.connections == 1
 
 
 @using(MAPPERS)
@@ -266,7 +293,7 @@ def test_a_session_pooler_serves_the_application_in_spite_of_our_connection(
 ):
     url = pgbouncer(rig, account.primary, "pool_mode = session\ndefault_pool_size = 2")
     if not is_other_process:
-        monkeypatch.setattr(twins, "TURN_S", 240.0)
+        monkeypatch.setattr(pool_policy, "TURN_S", 240.0)
     instrument(rig, pairs=[[address_of(url), rig.servers.pair[1]]])
     writer, reader = map(
         rig.enter_context(Application(rig, monkeypatch)).add, (url, account.replica)
@@ -279,6 +306,21 @@ def test_a_session_pooler_serves_the_application_in_spite_of_our_connection(
         assert unseen.exec_(READ.encode()).ntuples == 1
     else:
         assert rig.connect(url=url).execute(READ) == [(1, 1)]
+
+
+@using([DJANGO])
+def test_the_idle_connections_of_a_pooler_do_not_end_fallback(rig, account, patient, monkeypatch):
+    url = pgbouncer(rig, account.primary, f"pool_mode = transaction\ndefault_pool_size = {LIMIT}")
+    with ExitStack() as burst:
+        for _ in range(LIMIT):
+            burst.enter_context(psycopg.connect(url)).execute(READ)
+    assert account.connections() == LIMIT
+    instrument(rig, pairs=[[address_of(url), rig.servers.pair[1]]])
+    app = rig.enter_context(Application(rig, monkeypatch))
+    writer, reader = app.add(url), app.add(account.replica)
+    with request() as counts:
+        writer(BUMP), reader(READ)
+    assert counts == {"moved": 1}
 
 
 def distant(rig, account):

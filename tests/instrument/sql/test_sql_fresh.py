@@ -39,7 +39,7 @@ from rendezvous_raft.context.lineage import CUT_OFF, Lineage
 from rendezvous_raft.instrument import StaleSnapshot, fresh, receiving
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.instrument.outside import OutsideInstrumentor
-from rendezvous_raft.instrument.sql import following, instrumentors, primary, upstream
+from rendezvous_raft.instrument.sql import following, instrumentors, pool_policy, primary, upstream
 from rendezvous_raft.instrument.sql import twin as twin_module
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.protocol import horizon
@@ -337,7 +337,7 @@ def test_the_primary_plans_checkpoints_once_unless_it_has_a_pooler(rig, monkeypa
     proxy = rig.enter_context(Proxy(rig.servers.urls["eu"], sent := []))
     monkeypatch.setattr(upstream, "NAME_MS", 2**42)
     keep_idle_twins(monkeypatch)
-    monkeypatch.setattr(twin_module, "LIFE_S", 300.0)
+    monkeypatch.setattr(pool_policy, "LIFE_S", 300.0)
     if is_pooled:  # a stand-in: the handshake has another id
         real = twin_module.Twin.note_backend
         monkeypatch.setattr(twin_module.Twin, "note_backend", lambda twin, _: real(twin, "0"))

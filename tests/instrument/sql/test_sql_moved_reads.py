@@ -23,7 +23,14 @@ from support.waiting import until_sync
 
 from rendezvous_raft.context import use_session
 from rendezvous_raft.instrument.arrivals import new_request
-from rendezvous_raft.instrument.sql import following, moved_cursor, primary, progress, room, twins
+from rendezvous_raft.instrument.sql import (
+    following,
+    moved_cursor,
+    pool_policy,
+    primary,
+    progress,
+    twins,
+)
 from rendezvous_raft.instrument.sql import settings as twin_settings
 from rendezvous_raft.instrument.sql import twin as twin_module
 from rendezvous_raft.instrument.sql.adapters import django as django_adapter
@@ -163,9 +170,9 @@ def timeless(monkeypatch):
     monkeypatch.setattr(following, "SHARED_S", 240.0)
     monkeypatch.setattr(tracking_reads, "LATE_S", 240.0)
     monkeypatch.setattr(primary, "TRANSACTION_S_MAX", 240.0)
-    monkeypatch.setattr(twins, "RESERVED_S", 240.0)
-    monkeypatch.setattr(twins, "TURN_S", 240.0)
-    monkeypatch.setattr(twins.twins, "_repeat", lambda *_: None)
+    monkeypatch.setattr(pool_policy, "GAP_S", 240.0)
+    keep_idle_twins(monkeypatch)
+    monkeypatch.setattr(twins.twins, "_begin_upkeep", lambda _: None)
     replace_constant(monkeypatch, twin_settings, "idle_in_transaction_session_timeout", {})
 
 
@@ -480,8 +487,8 @@ def test_the_slow_queries_of_a_request_share_their_questions(
 @using(["postgresql+psycopg2"])
 def test_concurrent_reads_all_move(rig, application, timeless, monkeypatch, share):
     app, (writes, reads) = application(), rig.servers.urls.values()
-    monkeypatch.setattr(room, "FEW_TWINS", 2)
-    monkeypatch.setattr(room, "ROOMY_SHARE_MAX", share)
+    monkeypatch.setattr(pool_policy, "FEW_CONNECTIONS", 2)
+    monkeypatch.setattr(pool_policy, "ROOMY_SHARE_MAX", share)
     monkeypatch.setattr(primary, "QUEUE_S", 240.0)
     writer, readers = app.add(writes), [app.add(reads) for _ in range(6)]
     waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
@@ -637,10 +644,10 @@ def test_the_timeout_of_one_request_keeps_no_other_from_the_primary(rig, applica
 
 WITH_GREENLETS = """
 import os, sys, time, psycopg2
-from rendezvous_raft.instrument.sql import twins
+from rendezvous_raft.instrument.sql import pool_policy, twins
 from rendezvous_raft.instrument.sql.adapters.psycopg2 import Psycopg2Link
 
-twins.SWEEP_S, twins.IDLE_S = 0.1, 60.0
+pool_policy.TURN_S = 60.0
 link = Psycopg2Link(psycopg2.connect(sys.argv[1]))
 twin = twins.twins.take(link.address(), None, is_async=False)
 twin.link, twin.room.is_hidden = link, True
@@ -672,7 +679,7 @@ def test_with_greenlets_a_fork_is_quiet_and_a_blocking_driver_is_interrupted(rig
 
 @using([DJANGO, "postgresql+psycopg_async"])
 def test_moved_reads_share_a_connection_that_closes_when_idle(rig, application, monkeypatch):
-    monkeypatch.setattr(twins, "LONG_IDLE_S", twins.IDLE_S)
+    monkeypatch.setattr(pool_policy, "IDLE_S", 1.0)
     app, ours = application(), "SELECT pid FROM pg_stat_activity WHERE usename = 'reports'"
     writer, reader = (
         app.add(rig.servers.urls["eu"]),
@@ -703,7 +710,7 @@ def test_a_read_leaves_the_last_connections_of_mysql_to_the_application(
     rig, application, caplog, monkeypatch
 ):
     ((limit,),) = rig.sql("SELECT @@max_connections")
-    monkeypatch.setattr(room, "FALLBACK_SHARE_MAX", 2 / limit)
+    monkeypatch.setattr(pool_policy, "FALLBACK_SHARE_MAX", 2 / limit)
     writer, reader = map(application().add, rig.servers.urls.values())
     with request() as counts:
         writer(BUMP)

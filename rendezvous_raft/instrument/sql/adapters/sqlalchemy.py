@@ -8,7 +8,6 @@ events, options and log of its engine. A result that streams stays on its replic
 from __future__ import annotations
 
 import inspect
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress as ignore
 from functools import partial
@@ -151,7 +150,7 @@ def _set_up(
         if getattr(pool._dialect, "name", "") not in SQLALCHEMY_DIALECTS:
             connect()
         else:
-            sleep = _sleep_in_greenlet if pool._dialect.is_async else time.sleep
+            sleep = _sleep_in_greenlet if pool._dialect.is_async else None
             run_now(log_in(owner, connect, servers, sleep=sleep))
     with ignore(Exception):  # tidy: allow swallowing: it must not fail the application's call
         if pool not in _factories:
