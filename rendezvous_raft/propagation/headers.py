@@ -16,6 +16,8 @@ REQUEST_BUFFER_BYTES = 4_096
 """By default, uWSGI refuses a request with more bytes of headers and CGI variables."""
 COOKIE_HEADER_BYTES = 8_190 - len("Cookie: \r\n")
 """By default, gunicorn, nginx and Apache refuse a request with more bytes of cookies."""
+ESTIMATE_ERROR_BYTES = 64
+"""These servers count a header differently, so a slightly longer one proves no higher limit."""
 FORM_HEADERS_BYTES = 256
 """What a form's request has beyond that of the next page, such as `Origin` and `Content-Type`."""
 SERVER_HEADERS_BYTES = 256
@@ -53,7 +55,7 @@ class RequestSize(NamedTuple):
         sizes = {one.partition("=")[0].strip(): len(one.strip()) + len("; ") for one in pairs}
         others = sum(size for name, size in sizes.items() if name not in ours)
         limit = COOKIE_HEADER_BYTES
-        while limit < max(others - len("; "), len(self.cookies)):  # The limit has been raised.
+        while limit + ESTIMATE_ERROR_BYTES < max(others, len(self.cookies)):  # It has been raised.
             limit *= 2
         if self.buffer_bytes:
             limit = min(limit, self.buffer_bytes - (self.total_bytes - len(self.cookies)))

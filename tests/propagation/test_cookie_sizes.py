@@ -90,7 +90,7 @@ def test_a_request_that_fits_without_our_cookies_fits_with_them(monkeypatch, cou
             assert browser.protection() != "none"
 
 
-@pytest.mark.parametrize("limit", [8_180, 16_360])
+@pytest.mark.parametrize("limit", [8_180, 8_192, 16_384])
 def test_other_servers_limit_only_the_cookie_header(limit):
     for header_bytes in (*range(limit - 2_000, limit, 97), *range(limit - 70, limit + 1)):
         browser = Browser(header_bytes - len("other="), server={})

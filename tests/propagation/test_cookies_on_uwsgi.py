@@ -6,9 +6,11 @@ what a read would wait for.
 
 from __future__ import annotations
 
+import grp
 import http.client
 import json
 import os
+import pwd
 import shutil
 import socket
 import subprocess
@@ -100,7 +102,7 @@ def serve(stack, home, buffer_bytes, has_nginx):
     def start(*command, **options):
         stack.callback(stack.enter_context(subprocess.Popen(command, cwd=home, **options)).kill)
 
-    (home / "rendezvous.toml").write_text(RULES)
+    (home / "rendezvous-rules.toml").write_text(RULES)
     (home / "shop.py").write_text(APPLICATION)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         start(
@@ -119,7 +121,8 @@ def serve(stack, home, buffer_bytes, has_nginx):
         (home / "nginx.conf").write_text(
             NGINX.format(home=home, paths=paths, port=port, inner=inner, variables=variables)
         )
-        start(program("nginx"), "-e", "stderr", "-c", home / "nginx.conf")
+        user = f"user {pwd.getpwuid(os.getuid()).pw_name} {grp.getgrgid(os.getgid()).gr_name};"
+        start(program("nginx"), "-g", user, "-e", "stderr", "-c", home / "nginx.conf")
     until_sync(lambda: Browser(port, 0).send("GET"))
     return port
 
