@@ -235,7 +235,7 @@ class IncomingCall:
 
     def __init__(
         self,
-        headers: Headers,
+        headers: Headers | None,
         *,
         on_dropped: DropHook | None,
         start_request: RequestStarter | None,

@@ -19,6 +19,8 @@ import pytest
         ("config:matching", "settings.addresses:matching"),
         ("replicate.settings:ReplicaConfig", "interceptor.settings:ReplicaConfig"),
         ("scaling.ceilings:Ceilings", "admin.scaling.ceilings:Ceilings"),
+        ("client.holdings:WeakSession", "client.queue_budget:WeakSession"),
+        ("replication.raft.seat:Storage", "replication.raft.local_membership:Storage"),
         ("bench.load:Tally", "admin.load:Tally"),
         ("devcluster.stores.dev:DevStore", "devcluster.store:DevStore"),
         ("devcluster.stores.redis:RedisStore", "lab.stores.redis:RedisStore"),
