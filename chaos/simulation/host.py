@@ -174,7 +174,9 @@ class _Links(TcpLinks):
     def set_handshake_policy(self, policy: HandshakePolicy) -> None:
         if version := self.old_version:
             handshake_for = policy.handshake_for
-            policy.handshake_for = lambda *to: _as_old(handshake_for(*to), version)  # type: ignore[method-assign]
+            policy.handshake_for = (  # type: ignore[method-assign]
+                lambda *to: _as_old(handshake_for(*to), version)
+            )
         super().set_handshake_policy(policy)
 
     def _deliver(self, node: NodeName, message: wire.Message) -> None:

@@ -65,7 +65,11 @@ async def test_one_that_was_never_added_changes_no_term_and_is_not_admitted(
         _, answer = await say_hello(cluster, engine, context, identity=1)
         assert answer["type"] == "refused"
         assert answer["identity"] == leader.identity  # no secret; clients know it too
-        for claim in ({}, {"seat": 5, "leader_term": term + 1}, {"seat": answer["incarnation"]}):
+        for claim in (
+            {},
+            {"receiver_directory": 5, "leader_term": term + 1},
+            {"receiver_directory": answer["incarnation"]},
+        ):
             stranger, answer = await say_hello(
                 cluster, engine, context, identity=leader.identity, **claim
             )
