@@ -124,6 +124,12 @@ def test_prometheus_scrapes_each_pod_once_and_only_nodes_with_tls(authorization:
         assert scrape(node=f"shop-{role}-x", role=role) == ("http", None)
 
 
+def test_a_release_is_never_taken_for_a_standalone_installation() -> None:
+    rules = render("shop", "insecure: true\nprometheusRule: true")["PrometheusRule/shop"]
+    by_name = {one["alert"]: one for group in rules["spec"]["groups"] for one in group["rules"]}
+    assert "or vector(1)" in by_name["RendezvousNoNodeAnswers"]["expr"]
+
+
 def test_the_address_of_one_pod_is_refused_for_all() -> None:
     values = 'insecure: true\nsettings: {compat_main_address: "10.0.1.10:7603"}'
     done = helm("template", "shop", str(HELM / "rendezvous"), values=values, check=False)
@@ -309,7 +315,12 @@ def create_secrets(directory: Path, hosts: list[str]) -> None:
     for address in Machine(directory, [Container(host, []) for host in hosts]).addresses.values():
         members += f" --host {address}"
     gateway = "cert create --out certs --client gateway --role gateway"
-    for command in (members, gateway, *(monitor.replace("$region", region) for region in REGIONS)):
+    stolen = (
+        "cert create --out certs --client stolen --role operator",
+        "cert revoke --out certs certs/stolen.pem",
+    )
+    monitors = (monitor.replace("$region", region) for region in REGIONS)
+    for command in (members, gateway, *stolen, *monitors):
         done = CliRunner().invoke(app, shlex.split(command.replace("certs", str(directory))))
         assert done.exit_code == 0, done.output
     for region in REGIONS:
@@ -376,6 +387,14 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
             monitors[0], f"rendezvous snapshot take --endpoints {nodes[0]}:7600"
         )
         assert "has the role monitor" in refused.stderr
+        revoked = f"--tls-cert {tmp_path}/tls/stolen.pem --tls-key {tmp_path}/tls/stolen-key.pem"
+        assert (
+            "is revoked" in machine.execute(nodes[0], f"rendezvous request list {revoked}").stderr
+        )
+        assert (
+            "BEGIN X509 CRL"
+            in pods["gateway"].files[pods["gateway"].environment["RENDEZVOUS_GRPC_TLS_CRL"]]
+        )
     finally:
         statuses = machine.stop()
     assert set(statuses.values()) == {0}
@@ -388,6 +407,7 @@ def test_one_release_in_each_region_makes_a_cluster(tmp_path: Path) -> None:
         ("insecure: true\nsettings: {authorization: audit}", "audit needs certificates"),
         ("insecure: true\nsettings: {authorization: all}", "must be off, audit or enforce"),
         ("insecure: true\ngateways: {enabled: true, maxReplicas: 1}", "must not be above"),
+        ("insecure: true\ntls: {revocationList: true}", "tls.revocationList: needs certificates"),
         ("insecure: true\nreplica: 5", "'replica' not allowed"),
         ("insecure: true\nmonitors: {watch: [{service: posts}]}", "missing property 'probe'"),
         (
@@ -482,6 +502,7 @@ def check_the_life_of_a_shard(directory: Path) -> None:
     assert not manifest()
     calls = (directory / "calls").read_text(encoding="utf-8")
     assert "shop-s2-2-key.pem" in calls
+    assert "ca.crl" in calls
     assert "ca-key.pem" not in calls
     assert "delete pvc --selector app.kubernetes.io/instance=shop-s2 " in calls
 

@@ -48,6 +48,9 @@ spec:
             - {name: RENDEZVOUS_GRPC_TLS_CLIENT_CA, value: /etc/rendezvous/tls/ca.pem}
             - {name: RENDEZVOUS_GRPC_TLS_CERT, value: /etc/rendezvous/tls/gateway.pem}
             - {name: RENDEZVOUS_GRPC_TLS_KEY, value: /etc/rendezvous/tls/gateway-key.pem}
+            {{- if .Values.tls.revocationList }}
+            - {name: RENDEZVOUS_GRPC_TLS_CRL, value: /etc/rendezvous/tls/ca.crl}
+            {{- end }}
             {{- else }}
             - {name: RENDEZVOUS_INSECURE, value: "true"}
             {{- end }}
@@ -76,6 +79,9 @@ spec:
               - {key: ca.pem, path: ca.pem}
               - {key: gateway.pem, path: gateway.pem}
               - {key: gateway-key.pem, path: gateway-key.pem}
+              {{- if .Values.tls.revocationList }}
+              - {key: ca.crl, path: ca.crl}
+              {{- end }}
           {{- end }}
 ---
 apiVersion: autoscaling/v2

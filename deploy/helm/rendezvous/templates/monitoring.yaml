@@ -53,7 +53,8 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- merge (include "rendezvous.labels" . | fromYaml) .Values.monitoringLabels | toYaml | nindent 4 }}
 spec:
-  {{- .Files.Get "files/rules/rendezvous.yml" | nindent 2 }}
+  {{- /* A release has nodes, so a Prometheus that finds none must not take it for standalone. */}}
+  {{- .Files.Get "files/rules/rendezvous.yml" | replace "absent(up)" "vector(1)" | nindent 2 }}
 {{- end }}
 {{- if and .Values.dashboards (not .Values.shardOf) }}
 ---

@@ -1,6 +1,13 @@
 {{- if not (or .Values.tls.secretName .Values.insecure) }}
 {{- fail "tls.secretName: name a Secret with certificates, or set insecure=true to try Rendezvous without them" }}
 {{- end }}
+{{- if .Values.tls.revocationList }}
+{{- $name := required "tls.revocationList: needs certificates; set tls.secretName" .Values.tls.secretName }}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace $name }}
+{{- if and $secret (not (dig "data" "ca.crl" "" $secret)) }}
+{{- fail (printf "tls.revocationList: add ca.crl to the Secret %s, or no node can start" $name) }}
+{{- end }}
+{{- end }}
 {{- if and .Values.shardOf .Values.members }}
 {{- fail "shardOf: a cluster with `members` spans several releases, and so must each of its shards; install them as further clusters" }}
 {{- end }}
@@ -111,6 +118,9 @@ spec:
             - {name: RENDEZVOUS_GRPC_TLS_CLIENT_CA, value: /etc/rendezvous/tls/ca.pem}
             - {name: RENDEZVOUS_GRPC_TLS_CERT, value: /etc/rendezvous/tls/$(RENDEZVOUS_NAME).pem}
             - {name: RENDEZVOUS_GRPC_TLS_KEY, value: /etc/rendezvous/tls/$(RENDEZVOUS_NAME)-key.pem}
+            {{- if .Values.tls.revocationList }}
+            - {name: RENDEZVOUS_GRPC_TLS_CRL, value: /etc/rendezvous/tls/ca.crl}
+            {{- end }}
             {{- include "rendezvous.clientTls" (list . "operator") | nindent 12 }}
             {{- end }}
           {{- if .Values.maintenance }}
