@@ -36,7 +36,7 @@ services:
       RENDEZVOUS_HTTP_ADDRESS: "monitor-eu:7601"
     command: >-
       monitor run --service post-storage --region eu --datastore redis
-      --endpoint redis://redis-eu:6379
+      --endpoint redis://redis-eu:6379 --set primary=true
 
   # Region us
   us:

@@ -155,7 +155,8 @@ def _watches(service: str, servers: Sequence[Server]) -> list[dict[str, Any]]:
     for region in dict.fromkeys(one.region for one in servers):
         urls = [one.url for one in replicas if one.region == region]
         probe = {"kind": primary.kind, "endpoints": urls or [primary.url]}
-        more = {"primary": True} if not urls and DATABASES[primary.kind].has_tables else {}
+        checks_role = DATABASES[primary.kind].has_tables or primary.kind == "redis"
+        more = {"primary": True} if not urls and checks_role else {}
         watches.append({"service": service, "region": region, "probe": {**probe, **more}})
     watches[0]["primary_url"] = primary.url
     return watches

@@ -413,7 +413,7 @@ class DevCluster:
             http_address=plan.monitor_http_address,
             services=settings.services,
             probes={
-                region: {"kind": "redis", "endpoints": [url]}
+                region: {"kind": "redis", "endpoints": [url], "primary": region == regions[0]}
                 for region, url in self._store.urls.items()
             },
             environment={},

@@ -124,13 +124,20 @@ class RedisProbeConfig(ProbeSettings):
     warning."""
     prefix: Annotated[str, Field(max_length=NAME_BYTES_MAX)] = MARKER_PREFIX
     """What the keys of markers begin with."""
+    primary: bool | None = None
+    """Whether this region reads the primary. `false` refuses a primary as an endpoint, because it
+    shows data before the replicas do. Without the setting, the monitor only logs a warning."""
 
     def build(self) -> Probe:
         """See `ProbeSettings.build`."""
         from rendezvous_raft.monitor.probes.redis import RedisProbe  # noqa: PLC0415 - an extra
 
         return RedisProbe(
-            self.endpoints, strict=self.strict, layout=self.layout, prefix=self.prefix
+            self.endpoints,
+            strict=self.strict,
+            layout=self.layout,
+            prefix=self.prefix,
+            primary=self.primary,
         )
 
 

@@ -61,6 +61,7 @@ class RedisProbe:
         layout: Whether there are writers of the original. Their markers have the same keys, but
             `check` returns a warning.
         prefix: What the keys of markers begin with.
+        primary: Whether an endpoint may be a primary. None: `check` warns of one (B14).
     """
 
     def __init__(
@@ -70,10 +71,12 @@ class RedisProbe:
         strict: bool = False,
         layout: Layout = Layout.DEFAULT,
         prefix: str = MARKER_PREFIX,
+        primary: bool | None = True,
     ) -> None:
         if not urls:
             raise ProbeMisconfigured("a Redis probe needs at least one endpoint")
         self._strict = strict
+        self._primary = primary
         self._layout = layout
         self._prefix = prefix
         self._endpoints = tuple(_endpoint(url, prefix) for url in urls)
@@ -94,15 +97,17 @@ class RedisProbe:
         return tuple(endpoint.name for endpoint in self._endpoints)
 
     async def check(self) -> tuple[str, ...]:
-        """Checks the settings that could lose markers, and warns about an eviction policy.
+        """Checks the role of each server, and the settings that could lose markers.
 
         Raises:
-            ProbeMisconfigured: A server is a Redis Cluster (B4), or it may evict keys and `strict`
-                is set. See also `Endpoint.servers`.
+            ProbeMisconfigured: A server is a Redis Cluster (B4), may evict keys despite `strict`,
+                or is a primary although `primary` is False. See also `Endpoint.servers`.
             ProbeError: An endpoint does not answer.
         """
         servers = await finish_all(endpoint.servers() for endpoint in self._endpoints)
         found = await finish_all(map(self._check_server, chain.from_iterable(servers)))
+        if not self._primary:
+            found += await finish_all(map(self._check_role, chain.from_iterable(servers)))
         warnings = [warning for warning in dict.fromkeys(found) if warning]
         if self._layout.is_compat:
             warnings.append(COMPAT_TTL_WARNING)
@@ -170,6 +175,22 @@ class RedisProbe:
     async def close(self) -> None:
         """Closes the connections."""
         await finish_all(endpoint.close() for endpoint in self._endpoints)
+
+    async def _check_role(self, server: _Server) -> str | None:
+        try:
+            replication = await server.client.info("replication")
+        except (RedisError, OSError, TimeoutError) as error:
+            raise _fault(server.name, error, server.url) from error
+        if replication.get("role") != "master":
+            return None
+        warning = (
+            f"{server.name} is a primary, which has each write before its replicas, so reads of a"
+            " replica may be stale. List this region's replicas in probe.endpoints. If this region"
+            " reads the primary, set probe.primary = true"
+        )
+        if self._primary is False:
+            raise ProbeMisconfigured(warning)
+        return warning
 
     async def _check_server(self, endpoint: _Server) -> str | None:
         try:

@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
+from redis.asyncio import Redis
 
 from rendezvous_raft.devcluster.topology import free_ports
 from rendezvous_raft.lab.stores.geo import GeoStore, GeoStoreError
@@ -21,6 +22,7 @@ from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.ports import PendingBranch, ProbeError, ProbeMisconfigured, Selection
 from rendezvous_raft.monitor.probes.redis import BATCH_MAX, RedisProbe
 from rendezvous_raft.monitor.sdk import SdkMetadataService
+from rendezvous_raft.monitor.settings import RedisProbeConfig
 from rendezvous_raft.protocol.markers import MARKER_TTL_S, marker_key, stream_key
 from rendezvous_raft.testing import TestServer
 from rendezvous_raft.types import BranchId, Region, Service
@@ -302,6 +304,31 @@ async def test_no_branch_stays_open_when_the_feed_fails(
     assert monitor.statistics().feeds[0].last_error
     monitor.stop()
     await running
+
+
+async def test_a_monitor_that_finds_a_primary_says_so(tmp_path: Path) -> None:
+    """B14."""
+    server = RedisServer(tmp_path)
+
+    async def check(**settings: bool) -> tuple[str, ...]:
+        probe = RedisProbeConfig(endpoints=[server.url], **settings).build()
+        try:
+            return await probe.check()
+        finally:
+            await probe.close()
+
+    await server.start()
+    try:
+        (warning,) = await check()
+        assert f"{server.port} is a primary" in warning
+        assert await check(primary=True) == ()
+        with pytest.raises(ProbeMisconfigured, match="is a primary"):
+            await check(primary=False)
+        async with Redis.from_url(server.url) as client:
+            await client.replicaof("127.0.0.1", server.port)
+        assert await check() == await check(primary=False) == ()
+    finally:
+        await server.stop()
 
 
 async def test_a_server_that_evicts_markers_is_warned_of_or_refused(tmp_path: Path) -> None:
