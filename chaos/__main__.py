@@ -310,7 +310,7 @@ def _drill(names: list[str], directory: Path, progress: Callable[[str], None]) -
 
     drill, signal_status = Drill(names, directory, progress), 0
     logging.getLogger("rendezvous_raft").setLevel(logging.ERROR)  # the report has the failed calls
-    progress(f"starting a cluster for each incident in {directory}; each runs for two minutes")
+    progress(f"starting a cluster for each incident in {directory}; most run for two minutes")
     try:
         _until_signalled(drill.run())
     except Signalled as signalled:

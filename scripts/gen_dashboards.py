@@ -32,6 +32,14 @@ COLUMNS = 24
 """The width of a dashboard."""
 NODES_REPORT = "rendezvous_raft_has_leader{}"
 MONITORS_REPORT = "rendezvous_monitor_endpoint_up{}"
+APPLICATION_METRICS = (
+    "rendezvous_reads_without_evidence_total",
+    "rendezvous_late_job_reads_total",
+    "python_info",
+)
+"""Applications belong to no cluster, so the user's choice does not apply to these metrics."""
+APPLICATIONS_REPORT = '(python_info{job!="rendezvous"} or rendezvous_reads_without_evidence_total)'
+"""The counter appears with its first event. `prometheus_client` itself exports `python_info`."""
 NO_DATA = {"text": "no data", "color": "orange"}
 
 
@@ -121,6 +129,28 @@ def alert(name: str) -> str:
     return re.sub(r"\b(rendezvous_\w+)\b(?!\{)", r"\1{}", query)
 
 
+def firing(name: str) -> str:
+    """Returns the series of a supplied alert while it fires."""
+    return f'ALERTS{{alertname=~"Rendezvous({name})", alertstate="firing"}}'
+
+
+def while_firing(share: str, name: str, by: str) -> str:
+    """Returns the share that makes an alert fire. It keeps a tile red between rare calls."""
+    return f"({share.replace('[RATE]', '[5m]')}) and on ({by}) {firing(name)}"
+
+
+def worst_calls(operations: str) -> str:
+    """Returns the highest error rate of some operations, in a shard or at a node with an alert."""
+    by = "cluster, node, operation"
+    at_nodes = while_firing(failed_calls(by, operations), "ProposalsFailing|CallsFailing", by)
+    return f"max({failed_calls('cluster, operation', operations)} or {at_nodes})"
+
+
+def stale_reads(window: str) -> str:
+    """Returns the reads per second that may be stale, by application and reason."""
+    return f"({alert('ReadsUnprotected').replace('[5m]', window)})"
+
+
 def faults(legend: str, query: str, reports: str = NODES_REPORT) -> dict[str, str]:
     """Returns the queries for rare events, with a line at 0 while `reports` has data."""
     return {legend: f"{query} > 0", "reporting": f"0 * count({reports})"}
@@ -134,6 +164,7 @@ def alarm(
     *,
     red_from: float,
     reports: str = NODES_REPORT,
+    width: int = 4,
 ) -> Panel:
     """Returns a number that is green while all is well, and is missing while `reports` is."""
     return Panel(
@@ -142,7 +173,7 @@ def alarm(
         description,
         {"": f"(({query}) or vector(0)) and on () {reports}"},
         kind="stat",
-        width=4,
+        width=width,
         height=4,
         red_from=red_from,
     )
@@ -260,9 +291,29 @@ OVERVIEW = Dashboard(
             {
                 "": 'ALERTS{alertstate="firing", alertname=~"Rendezvous.+"} or label_replace('
                 f'absent({NODES_REPORT}), "alertname", "no data: no node reports", "", "")'
+                ' unless on () up{cluster="", job!="rendezvous"}'  # standalone
             },
             kind="table",
-            height=12,
+            height=16,
+        ),
+        alarm(
+            "Applications with stale reads",
+            "short",
+            "Their reads have gone ahead without the writes for over a minute, in any cluster or"
+            " without one. Slow jobs do not count. No data: Prometheus scrapes no application.",
+            f"count(count by (job) ({stale_reads('[RATE]')} and {stale_reads('[RATE] offset 1m')}"
+            f" or {firing('ReadsUnprotected')}))",
+            red_from=1,
+            reports=APPLICATIONS_REPORT,
+            width=8,
+        ),
+        alarm(
+            "Regions without a gateway",
+            "short",
+            "All gateways there are down or hang, so the calls of their clients fail.",
+            f"count({alert('NoGatewayAnswers')})",
+            red_from=1,
+            reports='up{job="rendezvous"}',
         ),
         alarm(
             "Nodes down",
@@ -289,9 +340,11 @@ OVERVIEW = Dashboard(
         alarm(
             "Failed writes",
             "percentunit",
-            "The highest error rate among registrations, closes and new streams, in any shard. Each"
-            ' retry counts as a call. "Failed calls by reason" shows the cause.',
-            f"max({failed_calls('cluster, operation', 'register|close|connect')}) or "
+            "The highest error rate among registrations, closes and new streams, in any shard or"
+            " at a node with an alert."
+            ' Each retry counts as a call. "Failed calls by reason" shows the cause.',
+            worst_calls("register|close|connect")
+            + " or "
             + ratio(  # for nodes up to 0.6.0
                 f"sum(rate(rendezvous_{WRITES}{FAILED}[RATE]))",
                 f"sum(rate(rendezvous_{WRITES}{{}}[RATE]))",
@@ -303,14 +356,15 @@ OVERVIEW = Dashboard(
             "percentunit",
             "The highest error rate among waits, checks and replicated HTTP requests."
             " Wait timeouts have their own tile.",
-            f"max({failed_calls('cluster, operation', 'wait|check|http')})",
+            worst_calls("wait|check|http"),
             red_from=0.01,
         ),
         alarm(
             "Waits that time out",
             "percentunit",
             "Share of the waits in the worst region. These readers fail or may get stale data.",
-            f"max({timed_out()}) or max({timed_out(f'{WAITS}_count')})",
+            f"max({timed_out()} or {while_firing(timed_out(), 'WaitTimeoutsHigh', 'region')})"
+            f" or max({timed_out(f'{WAITS}_count')})",
             red_from=0.05,
         ),
         alarm(
@@ -336,6 +390,17 @@ OVERVIEW = Dashboard(
             f"count(count by (service) ({alert('OldestPendingHigh')}))",
             red_from=1,
             reports=MONITORS_REPORT,
+        ),
+        Panel(
+            "Reads that may be stale",
+            "ops",
+            "A line at 0 is good. docs/guarantees.md explains each reason.",
+            faults(
+                "{{job}} {{reason}}",
+                rate("reads_without_evidence_total", "job, reason"),
+                APPLICATIONS_REPORT,
+            ),
+            width=COLUMNS,
         ),
         READERS,
         WAIT_DURATION,
@@ -743,7 +808,15 @@ def with_cluster(query: str, dashboard: Dashboard) -> str:
     """Returns a query for Grafana, which inserts the user's choices."""
     chosen = 'cluster=~"$cluster(/.+)?"' if dashboard.all_shards else 'cluster="$cluster"'
     chosen += ', node="$node"' if dashboard.by_node else ""
-    query = re.sub(r"(?<=[a-zA-Z_])\{(\}?)", lambda m: f"{{{chosen}{m[1] or ', '}", query)
+
+    def select(match: re.Match[str]) -> str:
+        if match[1] in APPLICATION_METRICS:
+            return match[0]
+        # The alerts about applications have no cluster.
+        labels = chosen.replace(')?"', ')?|"') if match[1] == "ALERTS" else chosen
+        return f"{match[1]}{{{labels}{match[2] or ', '}"
+
+    query = re.sub(r"(\w+)\{(\}?)", select, query)
     return query.replace("[RATE]", "[$__rate_interval]")
 
 
@@ -788,7 +861,9 @@ def panel_json(panel: Panel, number: int, x: int, y: int, dashboard: Dashboard) 
         }
         options = {"colorMode": "background", "reduceOptions": {"calcs": ["lastNotNull"]}}
     else:
-        columns = "alertname|severity|cluster|node|region|service|datastore|endpoint"
+        columns = (
+            "alertname|severity|cluster|node|region|service|datastore|endpoint|job|reason|client"
+        )
         shown = {"pattern": f"^({columns})$"}
         transformations = [{"id": "filterFieldsByName", "options": {"include": shown}}]
     return {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -10,13 +11,16 @@ ACCURATE = "Each critical alert names a part that is at fault"
 QUIET = "A healthy cluster raises nothing"
 AGREED = "The console, check health and the overview agree"
 EXPLAINED = "The alerts that name the cause fire"
-PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED)
+ENDED = "After a repair, no critical alert fires and no tile is red"
+PROMISES = (NOTICED, ACCURATE, QUIET, AGREED, EXPLAINED, ENDED)
 SLICE_S, SLICES = 10, 3
 """Callers keep failing if a call has failed in each of the last slices of time."""
 TILE_BY_CALL = {"register": "Failed writes", "wait": "Waits that time out"}
 TIMED_OUT = "timed_out"
 _BLAMED = {
     "NoNodeAnswers": ("all nodes",),
+    "NoGatewayAnswers": ("gateways in {region}",),
+    "ReadsUnprotected": ("reads of {job}",),
     "NoLeader": ("quorum",),
     "InsufficientMembers": ("quorum",),
     "DigestMismatch": ("replicated state",),
@@ -56,9 +60,8 @@ class Alert:
 
     def blamed(self) -> set[str]:
         """Returns the parts that the alert names. One of them must be at fault."""
-        absent = dict.fromkeys(("node", "outcome", "service", "region", "limit", "endpoint"), "")
         parts = _BLAMED.get(self.name, ("{node}",))
-        return {part.format_map({**absent, **self.labels}) for part in parts}
+        return {part.format_map(defaultdict(str, self.labels)) for part in parts}
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +115,13 @@ class Record:
     """The alerts that must fire."""
     hurts: bool = False
     """Whether the fault must make callers fail."""
+    is_repaired: bool = False
+    """Whether the fault is over at the end."""
+    shows_at_nodes: bool = True
+    """Whether the nodes see the failures, and have seen one in the last minute. Otherwise the
+    console, `check health` and the error rates on the tiles cannot be judged."""
+    slice_s: int = SLICE_S
+    """Longer if calls are rare."""
     faulty: Sequence[str] = ()
     """The parts that the drill has broken. Empty for a healthy cluster."""
     began_s: float = 0.0
@@ -124,21 +134,23 @@ class Record:
     panels: Sequence[Panel] = ()
     console: Sequence[str] | None = None
     """The problems in the console's red banner. None if the cluster has no console."""
-    health: Sequence[str] = ()
-    """The problems and warnings of `rendezvous check health`."""
+    health: Sequence[str] | None = ()
+    """The problems and warnings of `rendezvous check health`. None without a cluster."""
     stalled_s: float = 0.0
     """How long the drill's own process got no CPU time."""
     aborted: str = ""
 
     def last_calls(self) -> list[Call]:
         """Returns the calls that ended in the last slices of time."""
-        return [one for one in self.calls if 0 <= self.ended_s - one.ended_s < SLICES * SLICE_S]
+        return [
+            one for one in self.calls if 0 <= self.ended_s - one.ended_s < SLICES * self.slice_s
+        ]
 
     @property
     def keeps_failing(self) -> bool:
         """Whether callers were still failing at the end."""
         ages_s = (self.ended_s - one.ended_s for one in self.last_calls() if one.error)
-        return len({age_s // SLICE_S for age_s in ages_s}) == SLICES
+        return len({age_s // self.slice_s for age_s in ages_s}) == SLICES
 
     @property
     def void(self) -> str:
@@ -175,9 +187,13 @@ class Record:
                 yield ACCURATE, f"{alert.name} blames a working part: {alert.summary}"
         if red and not self.faulty:
             yield QUIET, f"red tiles: {', '.join(red)}"
+        left = [*(alert.name for alert in self.firing if alert.is_critical), *red]
+        if left and self.is_repaired:
+            yield ENDED, f"still raised after the repair: {', '.join(left)}"
         views = {"the overview": red, "the console": self.console, "check health": self.health}
         silent = [name for name, found in views.items() if found is not None and not found]
-        if silent and (said := [f"{name}: {found[0]}" for name, found in views.items() if found]):
+        said = [f"{name}: {found[0]}" for name, found in views.items() if found]
+        if silent and said and self.shows_at_nodes:
             yield AGREED, f"no problem in {' and '.join(silent)}, but in {'; '.join(said)}"
         for name in sorted(set(self.expected) - {alert.name for alert in self.firing}):
             yield EXPLAINED, f"{name} does not fire"
@@ -188,7 +204,7 @@ class Record:
         if not red:
             yield "no tile is red"
         tiles = {panel.title: panel.value for panel in self.panels}
-        for kind, title in TILE_BY_CALL.items():
+        for kind, title in TILE_BY_CALL.items() if self.shows_at_nodes else ():
             errors = [one.error for one in self.last_calls() if one.kind == kind]
             failed = errors.count(TIMED_OUT) if kind == "wait" else sum(map(bool, errors))
             share, shown = failed / max(1, len(errors)), tiles.get(title)

@@ -3,39 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import signal
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 
 from cryptography import x509
 
 from chaos.drill import loads
-from chaos.drill.prometheus import FOR_S
+from chaos.drill.application import JOB
+from chaos.drill.evidence import SLICE_S
+from chaos.drill.prometheus import DEPLOY, FOR_S, SCRAPE_S
 from chaos.drill.site import REGIONS, SERVICE, TIMEOUT_S, Layout, Site
 from chaos.nodes import READY_TIMEOUT_S
 from chaos.stage import Void, evidence
-from rendezvous_raft import BranchSpec
+from rendezvous_raft import AsyncClient, BranchSpec
 from rendezvous_raft.admin.health import ask_digests
 from rendezvous_raft.admin.members import ask_members, leader_of
+from rendezvous_raft.devcluster.child_process import ChildProcess
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.tls.authority import Authority, CertificateSpec
+from rendezvous_raft.tls.identity import ClientRole
 
 NODES = ("n1", "n2", "n3")
 US_MONITORS = f"monitors of {SERVICE} in us"
 US_WRITES = f"writes of {SERVICE} to us"
 SMALL = {"state_bytes_max": 2_000_000}
 PAIR = Layout(monitors=("eu-monitor-1", "us-monitor-1", "us-monitor-2"), group="monitors")
+SHOP = Layout(monitors=(), has_application=True)
+STANDALONE = replace(SHOP, has_cluster=False)
+RARE_S = 70
+"""The time between rare calls. A minute without a failure lies between any two of them."""
+RANGE_S = 300
+"""The range of the rules that notice rare failures."""
 Cause = Callable[[Site], Awaitable[Sequence[str]]]
 """Causes a lasting fault, and returns the parts at fault as `Alert.blamed` names them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """A fault, or a load on a healthy cluster. `Record` describes `expected` and `hurts`."""
+    """A fault, or a load on a healthy cluster. `Record` describes the fields that both have."""
 
     name: str
     summary: str
@@ -44,6 +58,11 @@ class Incident:
     hurts: bool = False
     layout: Layout = field(default_factory=Layout)
     load: Callable[[Site, str], Coroutine[object, object, None]] | None = loads.post
+    is_repaired: bool = False
+    shows_at_nodes: bool = True
+    slice_s: int = SLICE_S
+    longer_s: int = 0
+    """How much longer than usual the fault must last."""
 
 
 def _signal(
@@ -98,8 +117,110 @@ async def _cut_replica(site: Site, *, reset: bool) -> Sequence[str]:
 
 
 async def _stall_replication(site: Site) -> Sequence[str]:
-    site.stalled_regions.add("us")
+    site.backlogs["us"] = []
     return (US_WRITES,)
+
+
+async def _await_alert(site: Site, name: str, *, fires: bool = True) -> None:
+    async def has_changed() -> bool:
+        return any(alert.name == name for alert in site.firing) == fires
+
+    await evidence(has_changed, f"{name} did not {'fire' if fires else 'end'}", timeout_s=180)
+
+
+async def _stall_twice(site: Site) -> Sequence[str]:
+    await _stall_replication(site)
+    await _await_alert(site, "OldestPendingHigh")
+    await asyncio.gather(*map(site.replicate, site.backlogs.pop("us")))
+    await _await_alert(site, "OldestPendingHigh", fires=False)
+    return await _stall_replication(site)
+
+
+async def _restart_monitor_beside_lost_replica(site: Site) -> Sequence[str]:
+    faulty = await _cut_replica(site, reset=True)
+    await site.processes["us-monitor-1"].stop()
+    await site.processes["us-monitor-1"].start()
+    return (*faulty, US_MONITORS)
+
+
+async def _restart_replica(site: Site) -> Sequence[str]:
+    client, faulty = site.clients["us"], await _cut_replica(site, reset=True)
+    with client.request():
+        branch = await client.register_branch(SERVICE, regions=["us"])
+        await _await_alert(site, "MonitorEndpointDown")
+        await client.close_branch(branch.branch_id, all_regions=True)  # as another monitor would
+    await asyncio.sleep(SCRAPE_S)
+    site.replica_links[1].heal()
+    return faulty
+
+
+async def _retire_region(site: Site) -> Sequence[str]:
+    """Leaves open branches in us, and then runs the commands of the alert's runbook."""
+    await site.processes["us-monitor-1"].stop()
+    with site.clients["eu"].request():
+        await site.clients["eu"].register_branches([BranchSpec(SERVICE, regions=["us"])] * 20)
+    await _await_alert(site, "MonitorMissing")
+    page = (DEPLOY.parent / "docs/alerts.md").read_text("utf-8")
+    (script,) = re.findall(r"### RendezvousMonitorMissing\n[^#]*?```sh\n([^`]*)", page)
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    runbook = ChildProcess(
+        name="runbook",
+        command=("sh", "-c", script),
+        log_path=site.directory / "runbook.log",
+        environment={"PATH": path, "RENDEZVOUS_ENDPOINTS": site.cluster.endpoints},
+    )
+    await runbook.start()
+    try:
+        await asyncio.wait_for(runbook.wait_exit(), READY_TIMEOUT_S)
+    finally:
+        await runbook.stop(grace_s=0)
+    return (US_MONITORS,)
+
+
+async def _stall_shop(site: Site) -> Sequence[str]:
+    if not site.calls or any(call.error for call in site.calls):
+        raise Void("the application did not work before the fault")
+    await site.application.stall_replica()
+    return (f"reads of {JOB}",)
+
+
+async def _start_slow_job(site: Site) -> Sequence[str]:
+    async def reload_page() -> None:
+        async with site.application.browser() as browser:
+            await (await browser.post("/export")).read()
+            while await (await browser.get("/export")).text() == "running":  # noqa: ASYNC110
+                await asyncio.sleep(2)
+        raise Void("the page did not wait for the job")
+
+    site.spawn(reload_page())
+    return ()
+
+
+async def _refuse_rare_writes(site: Site) -> Sequence[str]:
+    async def write() -> None:
+        files = site.cluster.tls_files(ClientRole.VIEWER)
+        async with AsyncClient(site.cluster.nodes[0].grpc_address, credentials=files) as client:
+            pause_s = 2 * SCRAPE_S  # Prometheus misses the event that creates a series
+            while True:
+                await site.call("register", "eu", client.register_branch(SERVICE, request_id="r"))
+                await asyncio.sleep(pause_s)
+                pause_s = RARE_S
+
+    site.stopped_regions.add("eu")
+    site.spawn(write())
+    return ("permission",)
+
+
+async def _use_expiring_certificate(site: Site) -> Sequence[str]:
+    spec = CertificateSpec("client", "app", role=ClientRole.CLIENT)
+    Authority.open(site.directory / "certs").issue(
+        [spec], valid_for=timedelta(days=3), replace=True
+    )
+    files = site.cluster.tls_files(ClientRole.CLIENT)
+    async with AsyncClient(site.cluster.endpoints, credentials=files) as client:
+        with client.request():
+            await client.register_request()
+    return ("app",)
 
 
 async def _abandon_write(site: Site) -> Sequence[str]:
@@ -370,6 +491,100 @@ _ALL = (
         "the state of n3 changes outside the Raft log",
         _corrupt_memory,
         ["MemberDiverged", "DigestMismatch"],
+    ),
+    Incident(
+        "expiring-client",
+        "the application's certificate expires in three days",
+        _use_expiring_certificate,
+        ["ClientCertificateExpiring"],
+        layout=Layout(tls=True),
+    ),
+    *(
+        Incident(
+            name,
+            f"the only gateway in us {verb}",
+            _signal("us-gateway", breaks=["gateways in us"], number=number),
+            ["NoGatewayAnswers", "GatewayDown"],
+            hurts=True,
+            layout=Layout(has_gateway=True),
+            shows_at_nodes=False,
+        )
+        for name, verb, number in (
+            ("lost-gateway", "crashes", signal.SIGKILL),
+            ("hung-gateway", "hangs", signal.SIGSTOP),
+        )
+    ),
+    Incident(
+        "rare-writes",
+        f"eu writes once in {RARE_S} s and always fails, while us works",
+        _refuse_rare_writes,
+        ["ProposalsFailing"],
+        hurts=True,
+        layout=Layout(tls=True),
+        shows_at_nodes=False,
+        slice_s=RARE_S + SLICE_S,
+        longer_s=RANGE_S,
+    ),
+    Incident(
+        "second-stall",
+        "a replica in us stalls, catches up, and stalls again",
+        _stall_twice,
+        ["OldestPendingHigh"],
+        hurts=True,
+    ),
+    Incident(
+        "replica-neighbour",
+        "the monitor restarts while one of two replicas in us is down",
+        _restart_monitor_beside_lost_replica,
+        ["MonitorEndpointDown"],
+        hurts=True,
+        layout=Layout(has_redis=True),
+    ),
+    Incident(
+        "restarted-replica",
+        "a replica in us returns, and no write follows",
+        _restart_replica,
+        layout=Layout(has_redis=True),
+        load=None,
+        is_repaired=True,
+    ),
+    Incident(
+        "retired-region",
+        "us retires with open branches, and the operator follows the runbook",
+        _retire_region,
+        load=loads.job,
+        is_repaired=True,
+    ),
+    Incident(
+        "standalone",
+        "healthy: an application without a cluster",
+        layout=STANDALONE,
+        load=loads.order,
+    ),
+    Incident(
+        "slow-job",
+        "healthy: a user of an application keeps asking for one slow job",
+        _start_slow_job,
+        layout=SHOP,
+        load=loads.order,
+        longer_s=RANGE_S - 60,
+    ),
+    *(
+        Incident(
+            name,
+            f"the Redis replica of an application {word} a cluster stops replicating",
+            _stall_shop,
+            ["ReadsUnprotected"],
+            hurts=True,
+            layout=layout,
+            load=loads.order,
+            shows_at_nodes=False,
+            longer_s=RANGE_S - 60,
+        )
+        for name, word, layout in (
+            ("stale-reads", "with", SHOP),
+            ("stale-reads-standalone", "without", STANDALONE),
+        )
     ),
     Incident(
         "diverged-copy",

@@ -52,6 +52,17 @@ async def zone(site: Site, region: str) -> None:
             await _finish(site, region, branch_id)
 
 
+async def order(site: Site, region: str) -> None:
+    """Places an order in the shop, and follows the redirect. A stale read gives status 404."""
+
+    async def visit() -> None:
+        path = f"/orders/{_IDS.branch_id('order')}"
+        async with site.application.browser() as browser, browser.post(path) as answer:
+            await answer.read()
+
+    await site.call("page", region, visit())
+
+
 async def log_line(site: Site, region: str) -> None:
     """Appends a line to the replicated HTTP service, through the first or the second member."""
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from xml.etree.ElementTree import Element
 
-from chaos.drill.evidence import PROMISES, SLICE_S, SLICES, Curve, Panel, Record
+from chaos.drill.evidence import PROMISES, SLICES, Curve, Panel, Record
 from chaos.drill.prometheus import FOR_S, SCRAPE_S, critical_alerts
 from chaos.plots import HEIGHT, ROW, Chart, add, new_page, table, text_of
 from chaos.timeline import Level
@@ -48,12 +48,20 @@ def render(records: Sequence[Record]) -> str:
     """Returns the page."""
     verdict, title = headline(records)
     html, body = new_page(f"{verdict}: alerts and dashboards", STYLE)
-    add(body, "h1", title, class_=verdict)
+    add(body, "h1", "Rendezvous: alerts and dashboards during incidents")
+    add(body, "h2", title, class_=verdict)
     add(
         body,
         "p",
-        "Each incident ran on its own cluster, with real nodes, monitors and Prometheus, and a"
-        " stand-in datastore. The panels show the queries of the Grafana dashboard"
+        "The drill makes calls fail on purpose, so an incident passes if the alerts and tiles tell"
+        " the operator the truth, however many calls have failed.",
+    )
+    add(
+        body,
+        "p",
+        "Each incident ran on its own real nodes, monitors and Prometheus. The web application has"
+        " a real Redis, and other callers have a stand-in datastore."
+        " The panels show the queries of the Grafana dashboard"
         ' "Rendezvous: overview". The alerts have the supplied expressions, but most fire after'
         f" {FOR_S} s instead of minutes. Orange shading marks the fault. {coverage(records)}.",
     )
@@ -62,7 +70,7 @@ def render(records: Sequence[Record]) -> str:
     heads = (
         "incident",
         "verdict",
-        f"calls in the last {SLICES * SLICE_S} s",
+        "calls at the end",
         "alerts",
         "red tiles",
     )
@@ -76,10 +84,11 @@ def render(records: Sequence[Record]) -> str:
 
 def _row(record: Record) -> tuple[str, ...]:
     calls = record.last_calls()
+    failed = sum(bool(call.error) for call in calls)
     return (
         record.name,
         record.verdict,
-        f"{sum(bool(call.error) for call in calls)} of {len(calls)} failed",
+        f"{failed} of {len(calls)} failed in {SLICES * record.slice_s} s",
         ", ".join(sorted({alert.name for alert in record.fired})) or "none",
         ", ".join(panel.title for panel in record.panels if panel.is_red) or "none",
     )

@@ -25,6 +25,8 @@ CLUSTER = "shop"
 SCRAPE_S = 5
 FOR_S = 20
 """Replaces the `for` duration of a rule."""
+ENDS_WITH_DRILL = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
+"""The start of a command whose process must not outlive the drill."""
 NOT_INSTALLED = (
     "the drill needs the program `prometheus` on the PATH. Install it with `apt install"
     " prometheus` or `conda install -c conda-forge prometheus`, or unpack it from"
@@ -55,12 +57,16 @@ def critical_alerts() -> list[str]:
 
 
 class Prometheus:
-    """A Prometheus server for one cluster. `targets` has the labels of each HTTP address."""
+    """A Prometheus server for one incident. `targets` has the labels of each HTTP address.
+
+    A target with the label `job` is an application, which gets its own scrape job.
+    """
 
     def __init__(
         self, targets: Mapping[str, Mapping[str, str]], session: aiohttp.ClientSession
     ) -> None:
         self._targets = targets
+        self._cluster = CLUSTER if any("role" in one for one in targets.values()) else ""
         self._session = session
         self._address = f"{LOOPBACK}:{free_ports(1)[0]}"
 
@@ -72,14 +78,23 @@ class Prometheus:
         settings["rule_files"] = ["rules.yml"]
         (job,) = settings["scrape_configs"]
         job["relabel_configs"][0]["replacement"] = CLUSTER
-        job["static_configs"] = [{"targets": [k], "labels": v} for k, v in self._targets.items()]
+        jobs = {"rendezvous": job | {"static_configs": []}} if self._cluster else {}
+        for address, labels in self._targets.items():
+            name = labels.get("job", "rendezvous")
+            job = jobs.setdefault(name, {"job_name": name, "static_configs": []})
+            job["static_configs"].append({"targets": [address], "labels": labels})
+        settings["scrape_configs"] = list(jobs.values())
         (directory / "prometheus.yml").write_text(json.dumps(settings), "utf-8")
         (directory / "rules.yml").write_text(json.dumps({"groups": rule_groups()}), "utf-8")
-        guard = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
         flags = ("--config.file=prometheus.yml", "--storage.tsdb.path=series")
         process = ChildProcess(
             name="prometheus",
-            command=(*guard, "prometheus", *flags, f"--web.listen-address={self._address}"),
+            command=(
+                *ENDS_WITH_DRILL,
+                "prometheus",
+                *flags,
+                f"--web.listen-address={self._address}",
+            ),
             log_path=directory / "prometheus.log",
             directory=directory,
         )
@@ -98,7 +113,9 @@ class Prometheus:
     async def overview(self, start_s: float, end_s: float) -> list[Panel]:
         """Evaluates every query in the overview's JSON between two Unix times."""
         text = (DEPLOY / "grafana/dashboards/overview.json").read_text("utf-8")
-        text = text.replace("$cluster", CLUSTER).replace("$__rate_interval", f"{4 * SCRAPE_S}s")
+        text = text.replace("$cluster", self._cluster).replace(
+            "$__rate_interval", f"{4 * SCRAPE_S}s"
+        )
         panels = []
         for panel in json.loads(text)["panels"]:
             defaults, curves = panel["fieldConfig"]["defaults"], []

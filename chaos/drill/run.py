@@ -15,6 +15,7 @@ from pathlib import Path
 import aiohttp
 
 from chaos.drill import page
+from chaos.drill.application import NO_REDIS
 from chaos.drill.evidence import Record
 from chaos.drill.incidents import INCIDENTS, Incident
 from chaos.drill.prometheus import FOR_S, NOT_INSTALLED, SCRAPE_S, Prometheus
@@ -38,7 +39,7 @@ class Drill:
     """One run. `progress` gets a line when an incident begins or ends.
 
     Raises:
-        FileNotFoundError: Prometheus is not installed.
+        FileNotFoundError: Prometheus is not installed, or an incident needs Redis, which is not.
     """
 
     def __init__(
@@ -46,6 +47,9 @@ class Drill:
     ) -> None:
         if not shutil.which("prometheus"):
             raise FileNotFoundError(NOT_INSTALLED)
+        needs_redis = any(INCIDENTS[name].layout.has_application for name in names)
+        if needs_redis and not shutil.which("redis-server"):
+            raise FileNotFoundError(NO_REDIS)
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
         self._progress = progress
@@ -57,15 +61,18 @@ class Drill:
                 summary=one.summary,
                 expected=one.expected,
                 hurts=one.hurts,
+                is_repaired=one.is_repaired,
+                shows_at_nodes=one.shows_at_nodes,
+                slice_s=one.slice_s,
                 aborted="the run was interrupted",
             )
             for one in (INCIDENTS[name] for name in dict.fromkeys(names))
         ]
 
     async def run(self) -> None:
-        """Runs all incidents. Stops all processes, also if it is cancelled."""
+        """Runs all incidents, the longest first. Stops all processes, also if it is cancelled."""
         async with asyncio.TaskGroup() as group:
-            for record in self._records:
+            for record in sorted(self._records, key=lambda one: -INCIDENTS[one.name].longer_s):
                 group.create_task(self._run_one(INCIDENTS[record.name], record))
 
     def report(self) -> tuple[str, str]:
@@ -108,7 +115,7 @@ class Drill:
 async def _observe(incident: Incident, site: Site, prometheus: Prometheus, record: Record) -> None:
     async def collect_alerts() -> None:
         while True:
-            record.firing = await prometheus.firing()
+            record.firing = site.firing = await prometheus.firing()
             known = [alert.labels for alert in record.fired]
             record.fired += [alert for alert in record.firing if alert.labels not in known]
             await asyncio.sleep(SCRAPE_S / 2)
@@ -120,16 +127,14 @@ async def _observe(incident: Incident, site: Site, prometheus: Prometheus, recor
     await asyncio.sleep(BEFORE_S)
     record.began_s = time.time() - site.started_s
     record.faulty = await incident.cause(site) if incident.cause else ()
+    await asyncio.sleep(incident.longer_s)
     await _hold(record)
     collecting.cancel()
     record.ended_s, record.calls = time.time() - site.started_s, list(site.calls)
     record.panels = await prometheus.overview(site.started_s, site.started_s + record.ended_s)
-    record.console = await _console(site) if incident.layout.replicate is None else None
-    health = await check_health(site.operator)
-    problems = (
-        f"{one.name or one.address}: {one.problem}" for one in health.answers if one.problem
-    )
-    record.health = [*problems, *(f"warning: {text}" for text in health.warnings)]
+    has_console = site.layout.has_cluster and site.layout.replicate is None
+    record.console = await _console(site) if has_console else None
+    record.health = await _health(site) if site.layout.has_cluster else None
     if site.bugs:
         raise site.bugs[0]
     record.aborted = ""
@@ -150,6 +155,14 @@ async def _hold(record: Record) -> None:
         if time.monotonic() - now_s > STALL_S:
             calm_since_s = time.monotonic()
             record.stalled_s += calm_since_s - now_s
+
+
+async def _health(site: Site) -> list[str]:
+    health = await check_health(site.operator)
+    problems = (
+        f"{one.name or one.address}: {one.problem}" for one in health.answers if one.problem
+    )
+    return [*problems, *(f"warning: {text}" for text in health.warnings)]
 
 
 async def _console(site: Site) -> list[str]:

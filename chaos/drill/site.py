@@ -3,6 +3,7 @@
 The nodes n1, n2 and n3 run in eu, us and ap. Callers and monitors run in eu and us. The datastore
 is a stand-in: each replica is an SQLite file, to which callers copy their markers after a delay.
 For network faults, the replicas in us are two of the Redis-protocol servers of `rendezvous dev`.
+The incidents with an application have a real Redis instead (`application.py`).
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 from redis.asyncio import Redis
 
-from chaos.drill.evidence import TIMED_OUT, Call
+from chaos.drill.application import JOB, RENDEZVOUS, Application
+from chaos.drill.evidence import TIMED_OUT, Alert, Call
 from chaos.hooks import Hooks, hooks_of
 from chaos.nodes import READY_TIMEOUT_S
 from rendezvous_raft.admin.target import Target
@@ -59,6 +62,10 @@ class Layout:
     """The limits of each node."""
     tls: bool = False
     has_redis: bool = False
+    has_cluster: bool = True
+    has_application: bool = False
+    has_gateway: bool = False
+    """Whether the callers in us know only a gateway."""
     has_links: bool = False
     """Whether the traffic between regions passes proxies that can be cut."""
     replicate: Mapping[str, object] | None = None
@@ -83,13 +90,17 @@ class Site:
         self.replica_links: list[DelayLink] = []
         self.region_links: dict[tuple[str, str], DelayLink] = {}
         """The links from the callers and monitors of a region to a node of another region."""
-        self.stalled_regions: set[str] = set()
+        self.application = Application(directory, stack)
+        self.firing: list[Alert] = []
+        self.backlogs: dict[str, list[str]] = {}
+        """The markers that each stalled region lacks."""
         self.stopped_regions: set[str] = set()
         self.calls: list[Call] = []
         self.started_s = time.time()
         self.bugs: list[BaseException] = []
         """The exceptions of background tasks."""
         self._stack = stack
+        self._starting: list[NodeProcess] = []
         self._servers: list[Redis] = []
         self._files: dict[str, sqlite3.Connection] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -97,7 +108,12 @@ class Site:
 
     async def start(self) -> None:
         """Starts all processes, and blocks until they are ready."""
-        await (self._start_store() if self.layout.replicate is None else self._start_service())
+        if self.layout.has_cluster:
+            await (self._start_store() if self.layout.replicate is None else self._start_service())
+        if self.layout.has_application:
+            await self._start_application()
+        for process in self._starting:
+            await process.wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
         self._stack.push_async_callback(self._end_tasks)
 
     def hooks(self, node: str) -> Hooks:
@@ -142,8 +158,11 @@ class Site:
     async def replicate(self, branch_id: str) -> None:
         """Stores the marker of a write on the replicas, after the replication lag."""
         await asyncio.sleep(REPLICATION_LAG_S)
-        for region in self._files.keys() - self.stalled_regions:
-            self._files[region].execute("INSERT INTO rendezvous_branches VALUES (?)", (branch_id,))
+        for region, file in self._files.items():
+            if region in self.backlogs:
+                self.backlogs[region].append(branch_id)
+            else:
+                file.execute("INSERT OR IGNORE INTO rendezvous_branches VALUES (?)", (branch_id,))
         for server in self._servers:
             await server.set(f"rendezvous:{branch_id}", int(time.time() * 1000))
 
@@ -166,13 +185,29 @@ class Site:
         for region in REGIONS:
             endpoints, probe = await self._endpoints(region), await self._start_replicas(region)
             for name in (name for name in layout.monitors if name.startswith(region)):
-                await self._start_monitor(name, region, endpoints, probe)
+                watch = {"service": SERVICE, "region": region, "group": layout.group}
+                await self._start_monitor(name, endpoints, {**watch, "probe": probe})
+            if layout.has_gateway and region == "us":
+                endpoints = [await self._start_gateway(region, endpoints)]
             files = cluster.tls_files(ClientRole.CLIENT)
             self.clients[region] = await enter(
                 AsyncClient(endpoints, region=region, timeout=TIMEOUT_S, credentials=files)
             )
-        for name in layout.monitors:
-            await self.processes[name].wait_until_ready(time.monotonic() + READY_TIMEOUT_S)
+
+    async def _start_application(self) -> None:
+        endpoints = await self._endpoints(REGIONS[0]) if self.layout.has_cluster else []
+        await self.application.start(",".join(endpoints))
+        self.targets[self.application.address] = {"job": JOB}
+        if endpoints:
+            await self._start_monitor("shop-monitor", endpoints, self.application.watch())
+
+    async def _start_gateway(self, region: str, endpoints: Sequence[str]) -> str:
+        """Starts a gateway, and returns its address for clients."""
+        grpc, http = (f"{LOOPBACK}:{port}" for port in free_ports(2))
+        flags = ("--endpoints", ",".join(endpoints), "--grpc-address", grpc, "--http-address", http)
+        command = (*RENDEZVOUS, "gateway", *flags)
+        await self._start(f"{region}-gateway", command, http, role="gateway", region=region)
+        return grpc
 
     async def _start_replicas(self, region: str) -> dict[str, object]:
         """Creates the replicas of a region. Returns the settings of their probe."""
@@ -194,6 +229,7 @@ class Site:
             self.replica_links.append(await self._link(url))
         return {
             "kind": "redis",
+            "primary": True,
             "endpoints": [f"redis://{one.address}" for one in self.replica_links],
         }
 
@@ -231,9 +267,9 @@ class Site:
         return await self._stack.enter_async_context(link)
 
     async def _start_monitor(
-        self, name: str, region: str, endpoints: Sequence[str], probe: object
+        self, name: str, endpoints: Sequence[str], watch: Mapping[str, Any]
     ) -> None:
-        watch = {"service": SERVICE, "region": region, "group": self.layout.group, "probe": probe}
+        region = watch["region"]
         address, path = f"{LOOPBACK}:{free_ports(1)[0]}", self.directory / f"{name}.toml"
         settings: dict[str, object] = {"endpoints": endpoints, "http_address": address}
         if issuer := self.cluster.certificates:
@@ -241,14 +277,16 @@ class Site:
                 issuer.issue_for_monitor(name, services=(SERVICE,), regions=(region,))
             )
         path.write_text(to_toml({**settings, "watch": [watch]}), "utf-8")
-        process = NodeProcess(
-            name=name,
-            command=monitor_command(path),
-            http_address=address,
-            log_path=path.with_suffix(".log"),
-        )
+        await self._start(name, monitor_command(path), address, role="monitor", region=region)
+
+    async def _start(
+        self, name: str, command: Sequence[str], address: str, *, role: str, region: str
+    ) -> None:
+        log_path = self.directory / f"{name}.log"
+        process = NodeProcess(name=name, command=command, http_address=address, log_path=log_path)
         self._stack.push_async_callback(process.stop, grace_s=0)
-        self._add(process, "monitor", region)
+        self._add(process, role, region)
+        self._starting.append(process)
         await process.start()
 
     def _add(self, process: NodeProcess, role: str, region: str) -> None:

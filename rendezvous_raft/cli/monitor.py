@@ -108,7 +108,7 @@ RUN_EPILOG = examples(
     multiple=True,
     metavar="NAME=VALUE",
     help="Any other setting of the `probe` table in a settings file, such as primary=true for"
-    " postgres and mysql, or strict=true for redis. Repeatable.",
+    " postgres, mysql and redis, or strict=true for redis. Repeatable.",
 )
 @setting_option(
     "--http-address", metavar="HOST:PORT", help="Serve readiness, status and metrics here."

@@ -138,6 +138,14 @@ def count(reason: Reason, warning: str = "") -> None:
         _totals.note_change()
 
 
+def count_late_job(reason: Reason) -> None:
+    """Notes that a counted read has missed a job, so that alerts do not blame a replica."""
+    with _lock:
+        counter = _late_job_counter() if "prometheus_client" in sys.modules else None
+    if counter is not None:
+        counter.labels(reason.value).inc()
+
+
 def count_use_without_request() -> None:
     """Counts a call or message without a context that uses a datastore. Warns of the first."""
     warning = (
@@ -165,6 +173,15 @@ def count_dropped(reason: str, branches: int) -> None:
         counter = _dropped_counter() if "prometheus_client" in sys.modules else None
     if counter is not None:
         counter.labels(reason).inc(branches)
+
+
+@cache
+def _late_job_counter() -> Counter | None:
+    return optional_counter(
+        "rendezvous_late_job_reads",
+        "Reads without evidence whose cause is a background job that had not finished.",
+        "reason",
+    )
 
 
 @cache

@@ -244,6 +244,8 @@ class Work:
         reason = evidence.Reason.COOKIE if is_cookie else evidence.reason_of(error)
         warning = "" if memory.has_warned else f"{error}. {advice}"
         evidence.count(reason or evidence.Reason.UNAVAILABLE, warning)
+        if reason and _is_late(error):
+            evidence.count_late_job(reason)
         memory.has_warned = True
         return False
 

@@ -40,6 +40,7 @@ def test_the_files_agree():
     assert rule.serves("localhost:3/0")
     assert not rule.serves("localhost:3/1")
     assert eu.probe.endpoints == (eu.primary_url,) == ("redis://:Zq%2FZq@127.0.0.1:1",)
+    assert eu.probe.primary
     assert [url[-1] for url in us.probe.endpoints] == ["2", "3"]
     assert tomllib.loads(RULES.read_text("utf-8"))["strict_names"] is True
     assert b"Zq" not in RULES.read_bytes()

@@ -7,6 +7,7 @@ from collections import Counter
 
 import flask
 import pytest
+from prometheus_client import REGISTRY
 
 from rendezvous_raft import (
     DeadlineExceeded,
@@ -174,9 +175,11 @@ def test_a_page_without_evidence_is_served_and_counted(fault, site, rendezvous_s
         monkeypatch.setattr(work, "RECENT_S", -time.time() / 100)
     for _ in range(2 * (fault == "down")):
         rendezvous_server.fail_next(Unavailable("down"), "describe_request")
-    before = Counter(reads_without_evidence())
+    metric = "rendezvous_late_job_reads_total", {"reason": "cookie"}
+    before, late = Counter(reads_without_evidence()), REGISTRY.get_sample_value(*metric) or 0
     assert browser.get("/hasty" if fault == "late" else "/patient").json == [False, []]
     assert set(Counter(reads_without_evidence()) - before) == {"cookie"}
+    assert (REGISTRY.get_sample_value(*metric) or 0) - late == (fault != "down")
 
 
 def test_a_job_that_the_cookie_had_no_room_for_is_not_taken_for_finished(site):

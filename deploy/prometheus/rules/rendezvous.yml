@@ -1,15 +1,18 @@
-# Alerts for nodes and monitors. docs/alerts.md says for each what to do.
+# Alerts for nodes, gateways, monitors and applications. docs/alerts.md says for each what to do.
 #
 # `critical`: applications are affected or about to be, so wake somebody. `warning`: look at it
 # during the day.
 #
 # The rules must hold in three situations: a machine or pod that is gone is no target any more, so
 # its series end; a Prometheus may see only the nodes of its own region; and members may not vote.
+#
+# With one scrape per minute, `rate(...[1m])` is empty. `or irate(...[3m])` then takes its place.
 groups:
   - name: rendezvous-cluster
     rules:
       # Without a node that answers, most other rules have no data and stay silent. A further shard,
-      # such as shop/auto1, may have retired, so it counts only while it has targets.
+      # such as shop/auto1, may have retired, so it counts only while it has targets. A Prometheus
+      # that has only other jobs watches a standalone installation.
       - alert: RendezvousNoNodeAnswers
         expr: |
           group by (cluster) (
@@ -18,12 +21,36 @@ groups:
           )
             unless group by (cluster) (up{job="rendezvous", role="node"} == 1)
           or absent_over_time(up{job="rendezvous", role="node"}[1d])
+            and on () (up{job="rendezvous"} or absent(up))
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: |-
             Prometheus reaches no node{{ with $labels.cluster }} of cluster {{ . }}{{ end }}.
           runbook_url: docs/alerts.md#rendezvousnonodeanswers
+
+      # A region has retired if its nodes and monitors have left the targets with its gateways.
+      - alert: RendezvousNoGatewayAnswers
+        expr: |
+          group by (cluster, region) (max_over_time(up{job="rendezvous", role="gateway"}[1d]))
+          unless on (cluster, region) up{job="rendezvous", role="gateway"} == 1
+          unless on (cluster, region) (
+            max_over_time(up{job="rendezvous", role!="gateway"}[1d])
+              unless on (cluster, region) up{job="rendezvous"}
+          )
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: No gateway answers in region {{ $labels.region }}, so their clients' calls fail.
+          runbook_url: docs/alerts.md#rendezvousnogatewayanswers
+
+      - alert: RendezvousGatewayDown
+        expr: up{job="rendezvous", role="gateway"} == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Gateway {{ $labels.node }} in region {{ $labels.region }} is down or hangs.
+          runbook_url: docs/alerts.md#rendezvousgatewaydown
 
       - alert: RendezvousNoLeader
         expr: max by (cluster) (rendezvous_raft_has_leader) == 0
@@ -109,7 +136,10 @@ groups:
             rate(rendezvous_limits_exceeded_total{limit=~"state_bytes_max|requests_open_max"}[5m])
           ) > 0
           unless (
-            sum by (cluster, limit) (rate(rendezvous_limits_exceeded_total[1m])) == 0
+            sum by (cluster, limit) (
+              rate(rendezvous_limits_exceeded_total[1m])
+              or irate(rendezvous_limits_exceeded_total[3m])
+            ) == 0
             unless on (cluster) rendezvous_state_bytes >= rendezvous_state_bytes_max
           )
         for: 2m
@@ -122,7 +152,8 @@ groups:
 
       # Each node and operation has its own share, so that other traffic hides no failure. The part
       # after `or` covers nodes up to 0.6.0. The alert ends after a good minute, and leaves a lost
-      # quorum to RendezvousNoLeader.
+      # quorum to RendezvousNoLeader. A quiet site has many minutes without a failure, so none of
+      # them counts as good once an operation has only failed for five minutes.
       - alert: RendezvousProposalsFailing
         expr: |
           (
@@ -136,9 +167,20 @@ groups:
               unless on (cluster, node) rendezvous_member_too_small
           ) > 0.01
           unless on (cluster, node, operation) (
-            sum by (cluster, node, operation) (rate(rendezvous_calls_total{outcome!="ok"}[1m]))
-              <= 0.01 * sum by (cluster, node, operation) (rate(rendezvous_calls_total[1m]))
-            and on (cluster) rate(rendezvous_calls_total{outcome="ok"}[1m]) > 0
+            sum by (cluster, node, operation) (
+              rate(rendezvous_calls_total{outcome!="ok"}[1m])
+              or irate(rendezvous_calls_total{outcome!="ok"}[3m])
+            ) <= 0.01 * sum by (cluster, node, operation) (
+              rate(rendezvous_calls_total[1m]) or irate(rendezvous_calls_total[3m])
+            )
+            and on (cluster) (
+              rate(rendezvous_calls_total{outcome="ok"}[1m])
+              or irate(rendezvous_calls_total{outcome="ok"}[3m])
+            ) > 0
+            unless on (cluster, node, operation) (
+              rate(rendezvous_calls_total{outcome!="ok"}[5m] offset 5m) > 0
+              unless on (cluster, node, operation) rate(rendezvous_calls_total{outcome="ok"}[5m]) > 0
+            )
           )
           unless on (cluster) max by (cluster) (max_over_time(rendezvous_raft_has_leader[1m])) == 0
         for: 5m
@@ -159,9 +201,20 @@ groups:
               sum by (cluster, node, operation) (rate(rendezvous_calls_total[5m]))
           ) > 0.01
           unless on (cluster, node, operation) (
-            sum by (cluster, node, operation) (rate(rendezvous_calls_total{outcome!="ok"}[1m]))
-              <= 0.01 * sum by (cluster, node, operation) (rate(rendezvous_calls_total[1m]))
-            and on (cluster) rate(rendezvous_calls_total{outcome="ok"}[1m]) > 0
+            sum by (cluster, node, operation) (
+              rate(rendezvous_calls_total{outcome!="ok"}[1m])
+              or irate(rendezvous_calls_total{outcome!="ok"}[3m])
+            ) <= 0.01 * sum by (cluster, node, operation) (
+              rate(rendezvous_calls_total[1m]) or irate(rendezvous_calls_total[3m])
+            )
+            and on (cluster) (
+              rate(rendezvous_calls_total{outcome="ok"}[1m])
+              or irate(rendezvous_calls_total{outcome="ok"}[3m])
+            ) > 0
+            unless on (cluster, node, operation) (
+              rate(rendezvous_calls_total{outcome!="ok"}[5m] offset 5m) > 0
+              unless on (cluster, node, operation) rate(rendezvous_calls_total{outcome="ok"}[5m]) > 0
+            )
           )
           unless on (cluster) max by (cluster) (max_over_time(rendezvous_raft_has_leader[1m])) == 0
         for: 5m
@@ -312,6 +365,24 @@ groups:
           summary: The certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}.
           runbook_url: docs/alerts.md#rendezvouscertificateexpiring
 
+      # Nodes forget an application after ten minutes. The second half keeps the warning for one
+      # that calls once a day, or that can no longer connect.
+      - alert: RendezvousClientCertificateExpiring
+        expr: |
+          (
+            min by (cluster, client) (rendezvous_tls_client_certificate_expiry_timestamp_seconds)
+            or max by (cluster, client) (
+              max_over_time(rendezvous_tls_client_certificate_expiry_timestamp_seconds[1d])
+            )
+          ) < time() + 14 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The certificate of application {{ $labels.client }} is valid only until
+            {{ $value | humanizeTimestamp }}.
+          runbook_url: docs/alerts.md#rendezvousclientcertificateexpiring
+
       - alert: RendezvousRevocationsUnusable
         expr: rendezvous_tls_revocations_unusable == 1
         for: 5m
@@ -399,8 +470,12 @@ groups:
           (
             sum by (cluster, region) (rate(rendezvous_waits_total{outcome="timed_out"}[5m]))
               / sum by (cluster, region) (rate(rendezvous_waits_total[5m])) > 0.05
-            unless sum by (cluster, region) (rate(rendezvous_waits_total{outcome="timed_out"}[1m]))
-              / sum by (cluster, region) (rate(rendezvous_waits_total[1m])) <= 0.05
+            unless sum by (cluster, region) (
+              rate(rendezvous_waits_total{outcome="timed_out"}[1m])
+              or irate(rendezvous_waits_total{outcome="timed_out"}[3m])
+            ) / sum by (cluster, region) (
+              rate(rendezvous_waits_total[1m]) or irate(rendezvous_waits_total[3m])
+            ) <= 0.05
           ) or sum by (cluster, region) (
             rate(rendezvous_wait_duration_seconds_count{outcome="timed_out"}[5m])
               unless on (cluster, node) rendezvous_waits_total
@@ -413,14 +488,18 @@ groups:
             These readers fail or may get stale data.
           runbook_url: docs/alerts.md#rendezvouswaittimeoutshigh
 
-      # Applications export this metric. No node can count a call that never reaches it.
+      # Applications export these metrics. No node can count a call that never reaches it. The other
+      # reasons describe how an application is written, not an incident. Reads that missed a slow job
+      # are in both counters, whose rates can differ a little.
       - alert: RendezvousReadsUnprotected
         expr: |
-          sum by (job, reason) (
-            rate(rendezvous_reads_without_evidence_total{reason=~"unavailable|timeout"}[5m])
-          ) > 0
+          sum by (job, reason) (rate(rendezvous_reads_without_evidence_total{
+            reason=~"timeout|cookie|unavailable|hold|no_checkpoint|unwatched_server|cannot_know"
+          }[5m])) > 0
+          unless sum by (job, reason) (rate(rendezvous_reads_without_evidence_total[5m]))
+            <= 1.1 * sum by (job, reason) (rate(rendezvous_late_job_reads_total[5m]))
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
           summary: >-
             Reads of application {{ $labels.job }} may return stale data ({{ $labels.reason }}).
@@ -495,6 +574,8 @@ groups:
             {{ $labels.region }}, more than twice as long as usual.
           runbook_url: docs/alerts.md#rendezvousvisibilitylaghigh
 
+      # The usual lag is the median of the day's five-minute periods. The writes of an earlier stall
+      # all arrive in one period, so they cannot make the next stall look usual.
       - alert: RendezvousOldestPendingHigh
         expr: |
           max by (cluster, datastore, service, region) (
@@ -503,9 +584,11 @@ groups:
           unless max by (cluster, datastore, service, region) (
             rendezvous_monitor_oldest_pending_seconds
           ) < on (cluster, datastore, region) group_left
-            2 * histogram_quantile(0.99, sum by (cluster, datastore, region, le) (
-              rate(rendezvous_monitor_visibility_lag_seconds_bucket[1d])
-            ))
+            2 * quantile_over_time(0.5, (
+              histogram_quantile(0.99, sum by (cluster, datastore, region, le) (
+                rate(rendezvous_monitor_visibility_lag_seconds_bucket[5m])
+              )) >= 0
+            )[1d:5m] offset 10m)
         for: 2m
         labels: {severity: critical}
         annotations:

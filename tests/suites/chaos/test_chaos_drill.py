@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 import yaml
 
+from chaos import scenario
 from chaos.__main__ import parse_arguments
 from chaos.drill import page, prometheus
 from chaos.drill.evidence import (
     ACCURATE,
     AGREED,
+    ENDED,
     EXPLAINED,
     NOTICED,
     QUIET,
@@ -55,6 +57,10 @@ HEALTHY = Record(name="idle", summary="", panels=failed_writes(0), console=[])
     [
         (OUTAGE, set()),
         (HEALTHY, set()),
+        (replace(OUTAGE, is_repaired=True), {ENDED}),
+        (replace(OUTAGE, shows_at_nodes=False, console=[]), set()),
+        (replace(OUTAGE, shows_at_nodes=False, panels=failed_writes(0)), {NOTICED}),
+        (replace(OUTAGE, calls=OUTAGE.calls[1::20], slice_s=20, firing=[]), {NOTICED}),
         (replace(OUTAGE, firing=[alert("MembersDown", "warning")]), {NOTICED}),
         (replace(OUTAGE, panels=failed_writes(None)), {NOTICED, AGREED}),
         (replace(OUTAGE, panels=failed_writes(0.2)), {NOTICED}),
@@ -106,6 +112,14 @@ def test_the_drill_says_how_to_install_prometheus(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(FileNotFoundError, match="apt install prometheus"):
         Drill(["idle"], tmp_path, print)
+
+
+def test_only_incidents_with_an_application_need_redis(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "prometheus").touch(0o755)
+    Drill(scenario.load("dashboards").incident_names(), tmp_path, print)
+    with pytest.raises(FileNotFoundError, match="apt install redis-server"):
+        Drill(["stale-reads"], tmp_path, print)
 
 
 @pytest.mark.parametrize(

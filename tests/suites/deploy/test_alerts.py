@@ -133,10 +133,23 @@ RESYNCS = 'rendezvous_subscription_resyncs_total{node="n1", reason="overflow"}'
 DENIED = 'rendezvous_access_denied_total{node="n1", decision="%s", cause="role"}'
 EXPIRED = "rendezvous_requests_expired_total"
 EXPIRY = "rendezvous_tls_certificate_expiry_timestamp_seconds"
+CLIENT = 'rendezvous_tls_client_certificate_expiry_timestamp_seconds{client="shop", node="%s"}'
+LATE_JOBS = 'rendezvous_late_job_reads_total{job="shop", reason="cookie"}'
+LAG = 'rendezvous_monitor_visibility_lag_seconds_bucket{le="%s"}'
+SHOP = {'up{job="shop"}': "1x60"}
+CALLS = 'rendezvous_calls_total{node="n1", operation="%s", outcome="%s"}'
+RARELY = " ".join(str((minute + 2) // 3) for minute in range(61))
+"""One event in three minutes, and none in the last two."""
 ENDPOINT = 'rendezvous_monitor_endpoint_up{region="eu", endpoint="redis:6379"}'
 REPLICATE, HISTORY = "rendezvous_replicate", "rendezvous_replicate_history_bytes"
 CASES: dict[str, tuple[Series, Series]] = {
     "NoNodeAnswers": (up("node", "0x60", "0x60", "0x60"), up("node", "0x60", "0x60", "1x60")),
+    "NoGatewayAnswers": (up("gateway", "0x60", "0x60"), up("gateway", "0x60", "1x60")),
+    "GatewayDown": (up("gateway", "0x60", "1x60"), up("gateway", "_x55 0x5", "1x60")),
+    "ClientCertificateExpiring": (
+        {CLIENT % "n1": f"{13 * 86400}x10 stale"},
+        {CLIENT % "n1": f"{13 * 86400}x10 stale", CLIENT % "n2": f"{90 * 86400}x20 stale"},
+    ),
     "NoLeader": (
         nodes("rendezvous_raft_has_leader", "0x60", "0x60"),
         nodes("rendezvous_raft_has_leader", "0x60", "1x60"),
@@ -279,6 +292,57 @@ ONE_LINK_DOWN = peers(n2=1, n3=0) | {
 CURRENT = up("node", "1x60") | nodes("rendezvous_member_too_small", "0x60")
 """A node that is newer than 0.6.0."""
 SITUATIONS: dict[str, tuple[Series, set[str]]] = {
+    "a standalone installation is healthy": (SHOP, set()),
+    "Prometheus finds monitors but no node": (SHOP | up("monitor", "1x60"), {"NoNodeAnswers"}),
+    "a few browsers keep reading stale data": (
+        SHOP | {UNPROTECTED % "cookie": RARELY},
+        {"ReadsUnprotected"},
+    ),
+    "a browser polls for a slow job": (
+        SHOP | {UNPROTECTED % "cookie": "7+9x60", LATE_JOBS: "0+9x60"},
+        set(),
+    ),
+    "a slow job hides no stalled replica": (
+        SHOP | {UNPROTECTED % "cookie": "0+12x60", LATE_JOBS: "0+9x60"},
+        {"ReadsUnprotected"},
+    ),
+    "all gateways are gone": (CURRENT | up("gateway", GONE), {"NoGatewayAnswers"}),
+    "a region has retired with its gateways": (
+        CURRENT
+        | {
+            f'up{{job="rendezvous", role="{one}", region="us"}}': GONE
+            for one in ("node", "gateway")
+        },
+        set(),
+    ),
+    "rare calls fail while others succeed": (
+        CURRENT
+        | calls("close", ok=9)
+        | {CALLS % (one, "permission"): RARELY for one in ("register", "connect")}
+        | by_outcome("rendezvous_calls_total", 'node="n2", operation="register"', ok=9),
+        {"ProposalsFailing", "CallsFailing"},
+    ),
+    "calls failed for three minutes, and their clients moved on": (
+        CURRENT
+        | calls("close", ok=9)
+        | {CALLS % (one, "no_leader"): "0x54 9 18 27x3" for one in ("register", "connect")},
+        set(),
+    ),
+    "waits have stopped timing out": (
+        CURRENT
+        | by_outcome("rendezvous_waits_total", ok=9)
+        | {'rendezvous_waits_total{node="n1", outcome="timed_out"}': "0+9x58 522 522"},
+        set(),
+    ),
+    "a replica stalls again, after a stall that delayed most writes": (
+        CURRENT
+        | {
+            "rendezvous_monitor_oldest_pending_seconds": "0x55 60+60x4",
+            LAG % "1": "0+9x10 90x30 99+9x18",
+            **{LAG % bound: "0+9x10 90x30 378+9x18" for bound in ("3600", "+Inf")},
+        },
+        {"OldestPendingHigh"},
+    ),
     "only jobs are open": (CURRENT | open_branches(subscribers=0), set()),
     "one of two services has no monitor": (
         CURRENT | lagging("posts", monitors=1) | lagging("orders", monitors=0),
@@ -371,7 +435,7 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
 def run_promtool(*arguments: object) -> None:
     program = shutil.which("promtool")
     if program is None:
-        pytest.skip("promtool is not installed; it is in Debian's package prometheus")
+        pytest.skip("promtool is not installed; scripts/install_prometheus installs it")
     done = subprocess.run(
         [program, *map(str, arguments)], capture_output=True, text=True, check=False
     )
@@ -444,7 +508,7 @@ def test_no_panel_looks_healthy_when_nobody_reports(tmp_path: Path) -> None:
 
     def cluster(values: str) -> Series:
         reports = nodes("rendezvous_raft_has_leader", values) | {ENDPOINT: values}
-        return up("node", values) | reports
+        return up("node", values) | reports | {'python_info{job="shop"}': values}
 
     tiles, (table,) = queries("stat"), queries("table")
     rows = f"count({table})"
@@ -477,6 +541,27 @@ def test_the_overview_covers_all_shards_of_one_cluster(tmp_path: Path) -> None:
         query["Regions without a monitor"]: {"{}": 1},  # s2 has none
     }
     check(tmp_path, expecting(series, results))
+
+
+@pytest.mark.slow
+def test_the_overview_shows_lasting_faults_with_little_traffic(tmp_path: Path) -> None:
+    text = (ROOT / "deploy/grafana/dashboards/overview.json").read_text(encoding="utf-8")
+
+    def query(title: str, cluster: str = "") -> str:
+        board = json.loads(text.replace("$cluster", cluster).replace("$__rate_interval", "90s"))
+        return next(one for one in board["panels"] if one["title"] == title)["targets"][0]["expr"]
+
+    stale, cookie = query("Applications with stale reads", "shop"), UNPROTECTED % "cookie"
+    rows = f"count({query('Alerts that fire', 'shop')} and on (job) up)"
+    writes = nodes("rendezvous_raft_has_leader", "1x60") | {CALLS % ("register", "x"): RARELY}
+    writes |= by_outcome("rendezvous_calls_total", 'node="n2", operation="register"', ok=900)
+    check(
+        tmp_path,
+        expecting(SHOP | {cookie: RARELY}, {stale: {"{}": 1}, rows: {"{}": 1}}),
+        expecting(SHOP | {cookie: "0x58 9 18"}, {stale: {"{}": 1}}),
+        expecting(SHOP | {cookie: "0x59 1"}, {stale: {"{}": 0}, query("Alerts that fire"): {}}),
+        expecting(writes, {query("Failed writes"): {"{}": 1}}),
+    )
 
 
 def test_every_alert_has_a_section_with_its_severity() -> None:

@@ -21,6 +21,8 @@ NEED_A_FAULT = {
     "Alerts that fire": "no alert fires in a healthy cluster",
     "Failed writes by reason": "no write fails",
     "Failed calls by reason": "no call fails",
+    "Applications with stale reads": "only the drill has an application",
+    "Reads that may be stale": "only the drill has an application",
     "Refused calls": "no call is refused",
     "Subscriptions that broke": "no subscription breaks",
     "Calls rejected because of a limit": "no limit is reached",
@@ -30,6 +32,8 @@ EVENTS = {
     "rendezvous_monitor_resubscribes_total",
     "rendezvous_limits_exceeded_total",
     "rendezvous_reads_without_evidence_total",
+    "rendezvous_late_job_reads_total",
+    "rendezvous_tls_client_certificate_expiry_timestamp_seconds",
 }
 """Metrics that do not exist before their first event."""
 

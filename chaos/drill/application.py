@@ -1,0 +1,111 @@
+"""Sets up `shop.py` as the README says: with `rendezvous init`, `rendezvous run` and real Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tomllib
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from redis.asyncio import Redis
+
+from chaos.drill.prometheus import ENDS_WITH_DRILL
+from chaos.nodes import READY_TIMEOUT_S
+from chaos.stage import Void, evidence
+from rendezvous_raft.devcluster.child_process import ChildProcess
+from rendezvous_raft.devcluster.node_process import fetch_page
+from rendezvous_raft.devcluster.topology import LOOPBACK, free_ports
+from rendezvous_raft.lab.stores.redis import RedisServer
+
+JOB = "shop"
+"""The application's job in Prometheus."""
+RENDEZVOUS = (*ENDS_WITH_DRILL, sys.executable, "-m", "rendezvous_raft")
+NO_REDIS = (
+    "the incidents with an application need Redis; install it with `apt install redis-server`"
+)
+
+
+class Application:
+    """The shop with its primary and replica. Closing `stack` stops all three."""
+
+    address: str
+    _replica: RedisServer
+
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self._directory = directory
+        self._stack = stack
+
+    async def start(self, endpoints: str) -> None:
+        """Blocks until the shop answers. Without the endpoints of a cluster, it is standalone."""
+        primary = await self._start_redis("primary", "--repl-diskless-sync-delay", "0")
+        self._replica = await self._start_redis(
+            "replica", "--replicaof", LOOPBACK, str(primary.port)
+        )
+        await self._replica.wait_info("replication", "master_link_status", "up")
+        urls, variables = (
+            (primary.url, self._replica.url),
+            {"PYTHONPATH": str(Path(__file__).parents[2])},
+        )
+        if endpoints:
+            variables["RENDEZVOUS_ENDPOINTS"] = endpoints
+        init = await self._start(variables, "init", *([] if endpoints else ["--standalone"]), *urls)
+        if await asyncio.wait_for(init.wait_exit(), READY_TIMEOUT_S):
+            raise Void(f"`rendezvous init` failed: {init.log_tail()}")
+        self.address = f"{LOOPBACK}:{free_ports(1)[0]}"
+        shop = await self._start(
+            variables, "run", sys.executable, "-m", "chaos.drill.shop", self.address, *urls
+        )
+
+        async def answers() -> bool:
+            if not shop.running:
+                raise Void(f"the application exited: {shop.log_tail()}")
+            with suppress(OSError, ValueError):  # it is still starting
+                return (await fetch_page(self.address, "/metrics"))[0] == 200
+            return False
+
+        await evidence(answers, "the application did not answer", timeout_s=READY_TIMEOUT_S)
+
+    def watch(self) -> dict[str, Any]:
+        """Returns the monitor's `watch` table, which `init` has written for a cluster."""
+        text = (self._directory / "rendezvous-monitor.toml").read_text("utf-8")
+        return dict(tomllib.loads(text)["watch"][0])
+
+    def browser(self) -> aiohttp.ClientSession:
+        """Returns a new user's session, which keeps cookies and follows redirects."""
+        return aiohttp.ClientSession(
+            f"http://{self.address}",
+            cookie_jar=aiohttp.CookieJar(unsafe=True),  # accepts cookies of IP addresses
+            timeout=aiohttp.ClientTimeout(total=30),
+            raise_for_status=True,
+        )
+
+    async def stall_replica(self) -> None:
+        """Gives the replica a wrong password for its primary. The replica keeps serving reads."""
+        async with Redis.from_url(self._replica.url) as client:
+            await client.config_set("masterauth", "rotated")
+            await client.client_kill_filter(_type="master")
+
+    async def _start_redis(self, name: str, *options: str) -> RedisServer:
+        (self._directory / name).mkdir()
+        server = RedisServer(self._directory / name, options=options)
+        self._stack.push_async_callback(server.kill)
+        await server.start()
+        return server
+
+    async def _start(
+        self, variables: Mapping[str, str], name: str, *arguments: str
+    ) -> ChildProcess:
+        process = ChildProcess(
+            name=name,
+            command=(*RENDEZVOUS, name, *arguments),
+            log_path=self._directory / f"{name}.log",
+            environment=variables,
+            directory=self._directory,
+        )
+        self._stack.push_async_callback(process.stop, grace_s=0)
+        await process.start()
+        return process
