@@ -62,7 +62,7 @@ async def log_in(
                 if not is_full(error):
                     raise
                 refusals_s.append(clock.monotonic())
-                blocks_loop = not (is_async or sleep) and asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
+                blocks_loop = not (is_async or sleep) and _is_on_loop()
                 pause_s = _make_room(
                     owner, _addresses(servers), refusals_s, blocks_loop=blocks_loop
                 )
@@ -77,6 +77,10 @@ async def log_in(
 def named_in(options: Callable[[], Mapping[str, Any]], *, is_mysql: bool) -> Servers:
     """Returns the `Servers` for the arguments of a driver's `connect`."""
     return lambda: addresses_in(options(), is_mysql=is_mysql)
+
+
+def _is_on_loop() -> bool:
+    return asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
 
 
 def _addresses(servers: Servers) -> list[Address]:
