@@ -127,15 +127,19 @@ def decide(error: RendezvousError, on_timeout: OnTimeout, reason: Reason | None 
 
 def count(reason: Reason, warning: str = "") -> None:
     """Counts a read that proceeds without evidence, and logs the warning if there is one."""
+    _increment(reason)
+    if warning:
+        _log.warning("Reading although data may be missing (%s): %s", reason.value, warning)
+    else:
+        _totals.note_change()
+
+
+def _increment(reason: Reason) -> None:
     with _lock:
         _counts[reason.value] = _counts.get(reason.value, 0) + 1
         counter = prometheus_counter() if "prometheus_client" in sys.modules else None
     if counter is not None:
         counter.labels(reason.value).inc()
-    if warning:
-        _log.warning("Reading although data may be missing (%s): %s", reason.value, warning)
-    elif reason is not Reason.BUSY_SCRIPT:  # A report on a healthy replica logs no warning.
-        _totals.note_change()
 
 
 def count_late_job(reason: Reason) -> None:

@@ -154,24 +154,28 @@ def _encoded(*others: Session | None) -> str:
     """Returns the markers for a child. Its parent may wait for it within an open transaction."""
     sessions = [one for one in (*others, current_session()) if one is not None]
     markers = tuple(committed_markers(chain(*map(_requests_behind, sessions))).items())
-    if not markers:
+    scripts = [one for one in sessions if isinstance(one, LastingSession)]
+    lost = (CUT_OFF,) if any(one.lacks_response for one in scripts) else ()
+    if not (markers or lost):
         return ""
-    is_cut = any(isinstance(one, LastingSession) and one.lacks_markers for one in sessions)
-    return Lineage(markers, (CUT_OFF,) if is_cut else sessions[0].unnamed).encode(MARKERS_BYTES_MAX)
+    unnamed = (CUT_OFF,) if any(one.lacks_markers for one in scripts) else sessions[0].unnamed
+    return Lineage(markers, unnamed, earlier_requests=lost).encode(MARKERS_BYTES_MAX)
 
 
 def _decoded(text: str, *, is_in_pool: bool = False) -> LastingSession:
     lineage = Lineage.decode(text) or Lineage()
     markers, new_id = dict(lineage.markers), arrivals.new_request_id
     if is_in_pool:
-        # The function is a script, even in the fork of a server. All functions share one allowance.
+        # The function is a script, even in the fork of a server. All functions share one budget.
         session = LastingSession(new_id, markers, lambda: False, lambda: False)
         if isinstance(of_process := context.outside_session(), LastingSession):
-            session.allowances = of_process.allowances
+            session.budgets = of_process.budgets
     else:
         session = LastingSession(new_id, markers, _serves_others, arrivals.has_received)
     if CUT_OFF in lineage.unnamed:
         session.note_overflow()
+    if CUT_OFF in lineage.earlier_requests:
+        session.note_loss(in_response=True)
     return session
 
 

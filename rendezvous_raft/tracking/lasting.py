@@ -4,6 +4,7 @@ Such code can run for weeks. So its session keeps nothing that grows or stays wr
 
 - It holds only markers, which belong to no request and no user. They expire, and have a limit.
   Beyond the limit, its contexts say that they are incomplete, so their readers take a checkpoint.
+- Readers also take a checkpoint after the session has got a response that may omit writes.
 - It never talks to a cluster, like a standalone process.
 - Each context that leaves it begins a new request, so the receivers do not wait for each other.
 - Its reads may need the writes of anybody, so each takes a checkpoint or is counted. None fails.
@@ -15,21 +16,28 @@ import math
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any
 from weakref import WeakSet
 
 from rendezvous_raft.client.evidence import Reason
 from rendezvous_raft.context import FIRST_REVISION, UNCONFIRMED, RendezvousContext, Session
-from rendezvous_raft.context.lineage import CUT_OFF, Lineage
+from rendezvous_raft.context.lineage import ANY_SERVICE, CUT_OFF, UNREPORTED, Lineage
 from rendezvous_raft.system import clock
+from rendezvous_raft.tracking.script_budget import ScriptBudget
 from rendezvous_raft.tracking.sources import LOOK_MAX
 
 LIFETIME_S = 600.0
 """How long a marker stays at least, as in the cookie of `init`. A failover may lose its write."""
 SWEEP_S = 10.0
-"""How often a session looks for expired markers."""
+"""How often a session looks for expired markers. Otherwise each call would visit all markers."""
+
+
+@dataclass(slots=True)
+class _LostResponse:
+    """When a response last omitted writes. A session shares this with its `fresh()` blocks."""
+
+    at_s: float = -math.inf
 
 
 class LastingSession(Session):
@@ -45,10 +53,11 @@ class LastingSession(Session):
     __slots__ = (
         "_expiries_s",
         "_has_served",
+        "_lost_response",
         "_new_id",
         "_serves_others",
         "_sweep_s",
-        "allowances",
+        "budgets",
     )
     is_lasting = True
     unprotected = Reason.NO_REQUEST
@@ -63,8 +72,9 @@ class LastingSession(Session):
         super().__init__(RendezvousContext(new_id()), is_new=True)
         self._progress.is_private = self.proceeds = True
         self._new_id, self._serves_others, self._has_served = new_id, serves_others, has_served
-        self.allowances: dict[str, Any] = {}
-        """What `starts.py` remembers of each replica."""
+        self.budgets: dict[str, ScriptBudget] = {}
+        """The budget for checkpoints, by replica."""
+        self._lost_response = _LostResponse()
         self._expiries_s: dict[str, float] = {}
         self._sweep_s = -math.inf
         self.inherit(markers)
@@ -88,6 +98,10 @@ class LastingSession(Session):
         if self.lacks_markers:
             unacknowledged = (UNCONFIRMED,)  # no node knows the missing writes either
             lineage = replace(lineage or Lineage(), unnamed=(CUT_OFF,))
+        if self.lacks_response:
+            # As after a full cookie, the receiver takes a checkpoint, and none of its reads fails.
+            # `learn` ignores this field, so a response that repeats it does not prolong the loss.
+            lineage = replace(lineage or Lineage(), earlier_requests=(CUT_OFF,))
         revision = FIRST_REVISION if lineage else 0
         return RendezvousContext(self._new_id(), None, revision, unacknowledged, "", lineage)
 
@@ -96,6 +110,11 @@ class LastingSession(Session):
         """Whether a marker has found no room, and would not have expired yet."""
         lost_s = self._progress.lost_s
         return lost_s is not None and clock.monotonic() < lost_s + LIFETIME_S
+
+    @property
+    def lacks_response(self) -> bool:
+        """Whether a response may have omitted a marker that would not have expired yet."""
+        return clock.monotonic() < self._lost_response.at_s + LIFETIME_S
 
     def note_overflow(self) -> None:
         """Notes that a marker has found no room, here or on its way here."""
@@ -139,9 +158,17 @@ class LastingSession(Session):
         self.inherit(other.markers)
         self.drop_markers((answer.lineage or Lineage()).replaced)
         self._progress.others_open |= other.others_open
+        if not {ANY_SERVICE, CUT_OFF, UNREPORTED}.isdisjoint(other.unnamed):
+            self.note_loss(in_response=True)
 
     def note_loss(self, *, in_response: bool = False, may_repair: bool = True) -> None:
-        """Does nothing: the checkpoint of each read also covers the writes without a marker."""
+        """Makes later reads, tasks and calls cover the writes that a response has omitted."""
+        del may_repair  # A checkpoint is the only evidence that such code has.
+        if in_response:
+            self._lost_response.at_s = now_s = clock.monotonic()
+            if self.fresh_block is not None:  # The block's checkpoint is older than those writes.
+                self.fresh_block.began_s = now_s
+                self.note_change()
 
     def end(self) -> None:
         """Does nothing: the session ends with its process or thread."""
@@ -151,7 +178,7 @@ class LastingSession(Session):
         self._progress.lock = threading.RLock()
         self.drop_markers(list(self._progress.open))
         self._progress.open.clear()
-        self.allowances = {}
+        self.budgets = {}
 
 
 def committed_markers(sessions: Iterable[Session]) -> dict[str, str]:

@@ -401,7 +401,7 @@ class _Read:
         warning = str(error).removeprefix("nothing was read: ")
         remedy = f". {problems.REMEDIES[gap]}" if gap in problems.REMEDIES else ""
         if self._start is not None:
-            self._start.note_failure()
+            self._start.is_counted = True
         if remedy:
             remedy += ". Further such reads are only counted"
             is_news = problems.reported.add((gap, self._rule.service))

@@ -58,6 +58,19 @@ with ProcessPoolExecutor(1) as executor:
     assert output_of(code) == ["False", "True"]
 
 
+def test_a_child_says_that_its_parent_has_lost_a_response():
+    code = """
+def is_incomplete():
+    return bool(current_session().context.lineage)
+
+with ProcessPoolExecutor(1) as executor:
+    for _ in range(2):
+        print(executor.submit(is_incomplete).result())
+        current_session().note_loss(in_response=True)
+"""
+    assert output_of(code) == ["False", "True"]
+
+
 def test_only_the_functions_of_a_fresh_block_are_fresh():
     code = """
 with ProcessPoolExecutor(1) as executor:

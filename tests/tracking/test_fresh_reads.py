@@ -18,11 +18,10 @@ from rendezvous_raft.instrument import Rule, fresh
 from rendezvous_raft.instrument.arrivals import Arrivals, new_request
 from rendezvous_raft.propagation.calls import IncomingCall
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, reads, starts, unprotected
+from rendezvous_raft.tracking import checkpoints, reads, script_budget, starts, unprotected
 from rendezvous_raft.tracking.flavors import run_now
 from rendezvous_raft.tracking.lasting import LastingSession
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Source
-from rendezvous_raft.tracking.starts import SCRIPT_S
 
 
 class Replica:
@@ -248,26 +247,20 @@ def starting(*, is_server=False):
     return use_session(LastingSession(lambda: "r", {}, lambda: is_server, lambda: False))
 
 
-@pytest.mark.parametrize(
-    ("kind", "minutes"),
-    [
-        ("script", [(100, 10), (200, 20)]),
-        ("fresh script", [(100, 10), (200, 20)]),
-        ("migration", [(100, 10), (200, 20)]),
-        ("server", [(100, 10), (100, 120)]),
-    ],
-)
-def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypatch, kind, minutes):
-    monkeypatch.setattr(starts, "READS_MAX", 100)
+@pytest.mark.parametrize("kind", ["script", "fresh script", "migration", "server"])
+def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypatch, kind):
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 100)
     rule = Rule(service="shop", **generated(), fresh=kind == "fresh script")
     with starting(is_server=kind == "server") as session:
         if kind == "migration":
             session.note_loss()
-        for expected in minutes:
+        for minute in (1, 2):
             for _ in range(110):
                 replica.read(rule)
-            assert (len(replica.committed_s), costs.counted.total()) == expected
-            replica.sleep(SCRIPT_S)
+            budgets = 1 if kind == "server" else minute  # The last read can overdraw each.
+            assert 100 * budgets <= len(replica.committed_s) <= 101 * budgets
+            assert len(replica.committed_s) + costs.counted.total() == 110 * minute
+            replica.sleep(60)
 
 
 @pytest.mark.parametrize("lag_s", [0, 0.05, 0.2, 1.5, 3])
@@ -276,7 +269,7 @@ def test_a_start_takes_a_bounded_number_of_checkpoints(replica, costs, monkeypat
 def test_each_read_of_a_script_has_all_earlier_commits_or_is_counted(
     replica, costs, monkeypatch, lag_s, pause_s, kind
 ):
-    monkeypatch.setattr(starts, "READS_MAX", 60)
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 60)
     monkeypatch.setattr(reads, "STEADY_PAUSE_S", 0.1)
     replica.lag_s, rule = lag_s, Rule(service="shop", **generated(), fresh=kind == "fresh")
     with starting(is_server=kind == "server") as session:
@@ -297,9 +290,8 @@ def test_each_read_of_a_script_has_all_earlier_commits_or_is_counted(
 
 
 @pytest.mark.parametrize(("lag_s", "round_trip_s"), [(0, 0), (0.05, 0), (0, 0.3)])
-@pytest.mark.parametrize("is_server", [False, True])
-def test_a_healthy_report_or_start_logs_no_warning(
-    replica, costs, monkeypatch, lag_s, round_trip_s, is_server
+def test_a_healthy_server_starts_without_a_warning(
+    replica, costs, monkeypatch, caplog, lag_s, round_trip_s
 ):
     async def commit_far_away(*arguments):
         replica.sleep(round_trip_s)
@@ -308,47 +300,57 @@ def test_a_healthy_report_or_start_logs_no_warning(
     monkeypatch.setattr(evidence._totals, "note_change", lambda: pytest.fail("totals are due"))
     replica.lag_s, replica.commit = lag_s, commit_far_away
     rule = Rule(service="shop", **generated())
-    with starting(is_server=is_server):
+    with starting(is_server=True), caplog.at_level("INFO", "rendezvous_raft"):
         for _ in range(1_100):
             replica.read(rule)
     assert costs.counted == {"busy_script": 1_100 - len(replica.committed_s)}
-    assert not costs.warnings
+    assert [one.levelname for one in caplog.records] == ["INFO"]
 
 
 @pytest.mark.parametrize("is_fresh", [False, True])
-def test_a_busy_command_warns_a_second_after_its_replica_has_stopped(
-    replica, costs, monkeypatch, is_fresh
-):
-    monkeypatch.setattr(starts, "READS_MAX", 1)
-    rule = Rule(service="shop", **generated(), fresh=is_fresh)
+@pytest.mark.parametrize("lag_s", [0.1, 1.5])
+def test_a_busy_worker_warns_once_with_the_remedy(replica, costs, is_fresh, lag_s):
+    replica.lag_s, rule = lag_s, Rule(service="shop", timeout=60, fresh=is_fresh)
     with starting():
-        replica.read(rule)
-        replica.look = lambda _, ids: [one for one in ids if one == "shop-0"]
-        for pause_s in (0.9, 0.1, 0, 30):
-            replica.sleep(pause_s)
+        for _ in range(200):
             replica.read(rule)
-    assert (costs.counted["busy_script"], costs.counted.total()) == (1, 4)
-    assert "lacks the write" in costs.warnings[0]
+            replica.sleep(0.1)
+    assert costs.counted == {"busy_script": 200 - len(replica.committed_s)}
+    assert ["`fresh()` block" in one for one in costs.warnings] == [True]
 
 
-@pytest.mark.parametrize("is_fresh", [False, True])
-def test_a_slow_replica_delays_a_command_by_ten_seconds_a_minute(replica, costs, is_fresh):
-    replica.lag_s, waits_s = 1.5, []
-    rule = Rule(service="shop", timeout=60, fresh=is_fresh)
+@pytest.mark.parametrize("fault", [{"is_down": True}, {"lag_s": math.inf}])
+def test_a_script_is_protected_again_soon_after_a_fault(replica, costs, fault):
+    rule = Rule(service="shop", **generated())
+    vars(replica).update(fault)
     with starting():
-        for _ in range(20):
-            waits_s.append(replica.read(rule))
-            replica.sleep(1)
-    assert waits_s == pytest.approx([1.5] * 7 + [0] * 13, abs=0.01)
-    assert costs.counted == {"no_request": 13}
-    assert ["Check the replica's lag" in one for one in costs.warnings] == [True]
+        for _ in range(500):
+            replica.read(rule)
+        assert costs.counted.total() == 500
+        replica.is_down, replica.lag_s = False, 0.3
+        replica.sleep(5)
+        assert replica.read(rule) >= 0.3
+    assert costs.counted.total() == 500
+
+
+def test_a_report_that_may_not_write_tries_once_in_three_seconds(replica, costs):
+    async def refuse(*_):
+        attempts.append(replica.now_s)
+        raise NoCheckpoint("permission denied")
+
+    attempts, replica.commit, rule = [], refuse, Rule(service="shop", **generated())
+    with starting():
+        for _ in range(100):
+            replica.read(rule)
+            replica.sleep(0.1)
+    assert (len(attempts), costs.counted) == (4, {"no_request": 100})
 
 
 def test_a_command_without_checkpoints_names_the_cause_once(replica, costs, monkeypatch):
     monkeypatch.setattr(unprotected, "place_in_application", iter("abcd").__next__)
     replica.is_down, rule = True, Rule(service="shop", **generated())
     with starting():
-        for pause_s in (0, SCRIPT_S, 0, SCRIPT_S):
+        for pause_s in (0, 60, 0, 60):
             replica.read(rule)
             replica.sleep(pause_s)
         replica.is_down = False
@@ -360,7 +362,11 @@ def test_a_command_without_checkpoints_names_the_cause_once(replica, costs, monk
 
 @pytest.mark.parametrize(
     ("lag_s", "is_down", "waited_s", "counted"),
-    [(0.3, False, 10.6, 15), (math.inf, False, starts.PATIENCE_S, 50), (0, True, 0, 50)],
+    [
+        (0.3, False, 12.1, {"busy_script": 10}),  # The budget refills while the reads wait.
+        (math.inf, False, 2 + 49 * 0.025, {"no_request": 50}),
+        (0, True, 0, {"no_request": 50}),
+    ],
 )
 @pytest.mark.parametrize("fields", [{}, {"fresh": True, "fresh_paths": ["/keys"]}])
 def test_a_command_that_is_not_fresh_waits_a_bounded_time_and_never_moves(
@@ -371,5 +377,5 @@ def test_a_command_that_is_not_fresh_waits_a_bounded_time_and_never_moves(
     with starting():
         waits = [replica.read(rule, lambda *_: pytest.fail("it has moved")) for _ in range(50)]
     assert sum(waits) == pytest.approx(waited_s, abs=0.1)
-    assert costs.counted["no_request"] == costs.counted.total() == counted
-    assert len(costs.warnings) == bool(counted)
+    assert costs.counted == counted
+    assert len(costs.warnings) == 1 + (lag_s == math.inf), "a stuck replica also gets a remedy"

@@ -9,10 +9,11 @@ from support.process_state import run_in_fork
 from tracking_bench import HERE, LENIENT, STRICT, Server, begin_write, context, request
 
 from rendezvous_raft.client.evidence import Reason
-from rendezvous_raft.context import use_session
+from rendezvous_raft.context import current_session, use_session
 from rendezvous_raft.instrument.arrivals import Arrivals
 from rendezvous_raft.instrument.tasks import jobs
-from rendezvous_raft.tracking import blocks, starts, unprotected
+from rendezvous_raft.propagation import calls
+from rendezvous_raft.tracking import blocks, script_budget, starts, unprotected
 from rendezvous_raft.tracking.lasting import LastingSession, committed_markers
 from rendezvous_raft.tracking.sources import LOOK_MAX, Snapshot, Witness
 
@@ -55,8 +56,8 @@ def test_the_open_transaction_of_a_callee_is_remembered(world):
         assert session.others_open
 
 
-def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_allowance(server, monkeypatch):
-    monkeypatch.setattr(starts, "READS_MAX", 1)
+def test_a_child_of_a_fork_keeps_committed_markers_and_gets_its_own_budget(server, monkeypatch):
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
     session = starting(committed := server.write(), is_server=True)
     assert [server.read(session)[0] for _ in "12"] == ["read", "busy_script"]
     begin_write(session)
@@ -107,7 +108,50 @@ def test_contexts_are_complete_again_when_the_missing_marker_would_have_expired(
     script.learn(script.context)  # A response repeats that the context was incomplete.
     assert script.swept().context.lineage.unnamed
     world.sleep(11)
+    assert not script.swept().context.lineage.unnamed
+    script.learn(script.context)
+    world.sleep(590)  # The first response may have been full itself.
     assert script.swept().context.lineage is None
+
+
+LOSSES = {
+    "no result": lambda: jobs.learn_end("task", None),
+    "unreadable result": lambda: jobs.learn_end("task", "\\"),
+    "full result": lambda: jobs.learn_end("task", context(unnamed=("+",)).encode()),
+    "lost further down": lambda: jobs.learn_end("task", context(unnamed=("?",)).encode()),
+    "unreadable markers": lambda: jobs.learn_end("task", context("shop-1").encode() + ";u=%"),
+    "unreadable response": lambda: calls.learn(
+        current_session(), dict.fromkeys(context().to_headers(), "\\"), None
+    ),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_the_next_task_sees_the_writes_that_a_response_has_omitted(world, node, has_cluster, loss):
+    server, script = Server(world, node if has_cluster else None), starting()
+    server.lag_s = 0.5
+    with use_session(script.fresh_from_now()):
+        LOSSES[loss]()
+    assert server.read(task_of(script)) == ("read", 0.5)
+    server.read(task_of(script), STRICT, upstream=None)
+    assert (world.counted.total(), server.error) == (1, None), "it is counted, and never fails"
+
+    world.sleep(590)
+    script.learn(task_of(script).context)
+    world.sleep(10)
+    assert server.read(task_of(script)) == ("read", 0)
+    assert len(server.checkpoints) == 1
+
+
+def test_a_fresh_block_takes_another_checkpoint_after_a_lost_result(server, world):
+    block = starting().fresh_from_now()
+    for count in (1, 2):
+        world.sleep(1)
+        assert (server.read(block)[0], len(server.checkpoints)) == ("read", count)
+        world.sleep(1)
+        with use_session(block):
+            jobs.learn_end(count, None)
 
 
 def test_it_learns_from_the_response_of_any_request(world):
@@ -231,8 +275,8 @@ def test_ordinary_lag_does_not_use_up_the_time_of_a_script(server, lag_s, outcom
     assert last == outcome
 
 
-def test_each_replica_has_its_own_allowance_and_their_number_is_bounded(server, monkeypatch):
-    monkeypatch.setattr(starts, "READS_MAX", 1)
+def test_each_replica_has_its_own_budget_and_their_number_is_bounded(server, monkeypatch):
+    monkeypatch.setattr(script_budget, "CHECKPOINTS_MAX", 1)
     monkeypatch.setattr(starts, "SERVERS_MAX", 2)
     session, source, outcomes = starting(is_server=True), server.source, []
     for name in "ababca":

@@ -21,7 +21,7 @@ from tracking_bench import (
 )
 
 from rendezvous_raft.context import LOST, Session
-from rendezvous_raft.tracking import starts
+from rendezvous_raft.tracking import script_budget
 from rendezvous_raft.tracking.blocks import is_suppressed
 from rendezvous_raft.tracking.lasting import LastingSession
 from rendezvous_raft.tracking.sources import Absence, NoCheckpoint, Snapshot
@@ -223,10 +223,10 @@ def starting_server(*markers):
     return LastingSession(lambda: "r", dict.fromkeys(markers, HERE), lambda: True, bool)
 
 
-def test_a_starting_server_beyond_its_allowance_is_counted_once_for_a_read(
+def test_a_starting_server_beyond_its_budget_is_counted_once_for_a_read(
     server, monkeypatch, caplog
 ):
-    monkeypatch.setattr(starts, "SCRIPT_S", 0)
+    monkeypatch.setattr(script_budget, "PERIOD_S", 0)
     session, rules = starting_server(), [STRICT, replace(STRICT, service="mail")]
     outcomes = [server.read(session, rules, decides=decides)[0] for decides in (False, True)]
     assert (outcomes, server.checkpoints) == (["read", "no_request"], [])
@@ -246,5 +246,5 @@ def test_a_starting_read_is_counted_by_the_evidence_that_the_application_has_ask
 
 
 def test_a_starting_read_that_moves_is_judged_on_the_primary(server, monkeypatch):
-    monkeypatch.setattr(starts, "SCRIPT_S", 0)
+    monkeypatch.setattr(script_budget, "PERIOD_S", 0)
     assert server.read(starting_server(new_id()), MOVING, move=YES) == ("moved", 0)

@@ -245,7 +245,7 @@ def _markers_of_other(context: RendezvousContext) -> Lineage | None:
 def _learn(session: Session, end: RendezvousContext | None) -> None:
     if end is None:
         if session.is_lasting:
-            session.note_loss()
+            session.note_loss(in_response=True)
         elif not session.is_private:  # or it asks for the task of another request
             session.forget_revision()
             if is_standalone():

@@ -25,7 +25,7 @@ from rendezvous_raft.instrument.outside import OutsideInstrumentor
 from rendezvous_raft.instrument.sql.adapters.psycopg import PsycopgLink
 from rendezvous_raft.instrument.tasks import jobs
 from rendezvous_raft.system import clock
-from rendezvous_raft.tracking import checkpoints, lasting, starts, unprotected
+from rendezvous_raft.tracking import checkpoints, lasting, script_budget, starts, unprotected
 from rendezvous_raft.tracking.sources import LOOK_MAX, Witness
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -125,8 +125,10 @@ def test_a_checkpoint_covers_the_writes_of_others(rig, costs, script, monkeypatc
 def test_a_healthy_start_is_quiet_and_right(rig, costs, script, monkeypatch, autocommit):
     monkeypatch.setattr(uncovered, "has_server", lambda: True)
     monkeypatch.setattr(checkpoints, "ANSWER_S", 60.0)
-    for name in ("PATIENCE_S", "SAME_READ_S", "SCRIPT_S"):
+    for name in ("PATIENCE_S", "SAME_READ_S"):
         monkeypatch.setattr(starts, name, 180.0)
+    for name in ("SERVER_WAIT_S", "PERIOD_S"):
+        monkeypatch.setattr(script_budget, name, 180.0)
     rig.instrument(standalone=True, is_in_driver=True, **generated() | {"timeout": 60})
     _unused, replica = rig.connect(), rig.connect("us", autocommit=autocommit)
     with rig.servers.replicating():
@@ -341,8 +343,8 @@ elif __name__ == "__main__":
 
 REPORT = """
 import os, psycopg
-from rendezvous_raft.tracking import checkpoints, starts
-checkpoints.ANSWER_S = starts.PATIENCE_S = starts.WAITS_S_MAX = 60.0
+from rendezvous_raft.tracking import checkpoints, script_budget, starts
+checkpoints.ANSWER_S = starts.PATIENCE_S = script_budget.SCRIPT_WAIT_S = 60.0
 with psycopg.connect(os.environ["URLS"].split()[1], autocommit=True) as replica:
     print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(1_100)})
 """

@@ -1,0 +1,69 @@
+"""Decides whether a script's read gets a checkpoint. It does no I/O and reads no clock.
+
+A script has no request, so nobody knows which writes it needs: a loop that polls for jobs looks
+like a report. A checkpoint that begins after the read itself is right for both, but takes time.
+Four rules bound that time for each replica:
+
+1. A read gets its own checkpoint while the budget lasts. Every other read is counted.
+2. A script's budget is 10 s of waiting or 1,000 checkpoints, and refills by that much per minute.
+3. A starting web server's budget is 2 s or 1,000 checkpoints. It never refills, and expires after
+   a minute.
+4. If a checkpoint cannot be written, the next attempt comes after 3 s. Otherwise a report whose
+   user may only read would log in to the primary many times a second.
+
+For example, a worker whose replica lags by 100 ms can take 100 jobs in a row, and then 100 jobs per
+minute, without a stale read.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from rendezvous_raft.client.evidence import Reason
+from rendezvous_raft.tracking.backoff import PAUSE_S_MAX
+
+PERIOD_S = 60.0
+"""The time in which a script's budget refills, so that a long-running worker stays protected.
+
+It also ends a web server's start. A server whose framework has no hook never seems to take a
+request, and its reads must not pass for startup reads forever."""
+SCRIPT_WAIT_S = 10.0
+"""A script's budget. In the long run, a lagging replica takes a sixth of a script's time."""
+SERVER_WAIT_S = 2.0
+"""A starting web server's budget. It is small because health checks and users may be waiting."""
+CHECKPOINTS_MAX = 1_000
+"""Checkpoints that use up a budget, however quick they are. This bounds the primary's load."""
+
+
+@dataclass(slots=True)
+class ScriptBudget:
+    """What a process may still spend on the checkpoints for one replica.
+
+    Threads can share it: a race only miscounts one wait.
+    """
+
+    first_read_s: float
+    charged_s: float
+    """When the last wait ended."""
+    share_left: float = 1.0
+    """What was left at `charged_s`. The last wait can overdraw the budget, down to -1."""
+    has_failed: bool = False
+    """Whether the last checkpoint could not be written."""
+
+    def refusal(self, now_s: float, *, is_script: bool) -> Reason | None:
+        """Returns why a read that begins now is counted. None: it gets a checkpoint."""
+        has_expired = not is_script and now_s >= self.first_read_s + PERIOD_S
+        if has_expired or (self.has_failed and now_s < self.charged_s + PAUSE_S_MAX):
+            return Reason.NO_REQUEST
+        return None if self._share_at(now_s, is_script=is_script) > 0 else Reason.BUSY_SCRIPT
+
+    def charge(self, began_s: float, now_s: float, *, is_script: bool, has_failed: bool) -> None:
+        """Pays for a checkpoint. The time of waits that overlap counts once."""
+        waited_s = now_s - max(began_s, self.charged_s)
+        cost = max(waited_s / (SCRIPT_WAIT_S if is_script else SERVER_WAIT_S), 1 / CHECKPOINTS_MAX)
+        self.share_left = max(self._share_at(now_s, is_script=is_script) - cost, -1.0)
+        self.charged_s, self.has_failed = now_s, has_failed
+
+    def _share_at(self, now_s: float, *, is_script: bool) -> float:
+        refill = (now_s - self.charged_s) / PERIOD_S if is_script else 0.0
+        return min(self.share_left + refill, 1.0)
