@@ -16,7 +16,8 @@ from dataclasses import dataclass, replace
 from rendezvous_raft import AsyncClient, BranchNotFound, Status
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rehearsal.report import UNTRIED, rehearse
-from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command
+from rendezvous_raft.admin.servers import is_multi_host
+from rendezvous_raft.admin.trial import POLL_INTERVAL_S, Trial, creation_command, is_read_only
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.inspection import find_branch
 from rendezvous_raft.monitor.ports import Probe, ProbeError
@@ -141,6 +142,8 @@ class Diagnosis:
         route, rule, primary = self._route, self._route.rule, self._route.primary
         assert primary and isinstance(rule, Rule)  # noqa: S101, PT018 - see `Route.table`
         watched = [one for one in route.servers_of(self._reached) if one.name != primary.name]
+        if is_multi_host(primary):  # Any of its hosts may be the primary.
+            watched = list(filter(is_read_only, route.servers_of(self._reached)))
         readers = [one for one in route.readers or watched if rule.serves(one.name)]
         if not rule.trust_connection:  # Its reads rely on the monitors alone.
             rule, readers = replace(rule, trust_connection=True), []

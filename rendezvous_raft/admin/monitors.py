@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from rendezvous_raft.admin.failures import Cause, OperationFailed
 from rendezvous_raft.admin.libraries import alembic_notes
 from rendezvous_raft.admin.rules import check_addition, entries_of, plan_rules
-from rendezvous_raft.admin.servers import Server, parse_server, parse_servers
+from rendezvous_raft.admin.servers import Server, members_of, parse_server, parse_servers
 from rendezvous_raft.admin.standalone import SetUp, add_to
 from rendezvous_raft.admin.target import Target
 from rendezvous_raft.admin.trial import Trial, behind_alias
@@ -153,10 +153,13 @@ def _watches(service: str, servers: Sequence[Server]) -> list[dict[str, Any]]:
     primary, *replicas = servers
     watches: list[dict[str, Any]] = []
     for region in dict.fromkeys(one.region for one in servers):
-        urls = [one.url for one in replicas if one.region == region]
-        probe = {"kind": primary.kind, "endpoints": urls or [primary.url]}
+        local = [one for one in replicas if one.region == region]
+        # A monitor must see a write on each host that a reader's driver can choose.
+        members = [member for one in local or [primary] for member in members_of(one)]
+        probe = {"kind": primary.kind, "endpoints": list(dict.fromkeys(one.url for one in members))}
+        has_primary = not local or (region == primary.region and len(members) > len(local))
         checks_role = DATABASES[primary.kind].has_tables or primary.kind == "redis"
-        more = {"primary": True} if not urls and checks_role else {}
+        more = {"primary": True} if has_primary and checks_role else {}
         watches.append({"service": service, "region": region, "probe": {**probe, **more}})
     watches[0]["primary_url"] = primary.url
     return watches

@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from rendezvous_raft.admin.servers import Server
+from rendezvous_raft.admin.servers import Server, is_multi_host
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS, SWITCHES
 from rendezvous_raft.instrument.instrumentor import Rule
@@ -103,6 +103,11 @@ _PAIRS = """\
 # their replication topology. Remove a pair when the replica stops following that primary.
 pairs = {pairs}
 """
+_FIRST_HOST = (
+    "`primary` in the rule names only the first host of the URL; a process that uses neither Django"
+    " nor SQLAlchemy must also connect to the primary's URL, or its fresh reads get no checkpoint"
+    " while another host is the primary"
+)
 _WITHOUT_COOKIES = (
     "an API client that keeps no cookies can miss its own write in its next call; for such clients,"
     " use --fresh, or add `fresh = true` to the rule"
@@ -196,6 +201,8 @@ def plan_rules(
             f"the rule covers database {primary.database} of every Redis that the application uses,"
             " also a cache or a broker; to leave those alone, list your hosts in its `servers`"
         )
+    if is_multi_host(primary):
+        notes.append(_FIRST_HOST)
     if not fresh:
         notes.append(_WITHOUT_COOKIES)
     return Plan(service=name, addition=text, notes=tuple(notes))

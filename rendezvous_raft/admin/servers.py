@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.datastores import DATASTORES, DEFAULT_PORTS, Server
 from rendezvous_raft.settings.urls import normalize_url
 
-__all__ = ["DEFAULT_REGION", "Server", "parse_server", "parse_servers"]
+__all__ = [
+    "DEFAULT_REGION",
+    "Server",
+    "display_name",
+    "is_multi_host",
+    "members_of",
+    "parse_server",
+    "parse_servers",
+]
 
 DEFAULT_REGION = "local"
 _OTHER_SCHEMES = {
@@ -20,6 +29,8 @@ _OTHER_SCHEMES = {
     "valkeys": "rediss",
 }
 """Schemes of frameworks and providers, which our drivers do not know."""
+_HOST_OPTIONS = ("host", "hostaddr", "port", "target_session_attrs", "load_balance_hosts")
+"""The options with which a PostgreSQL URL chooses a host."""
 
 
 def parse_servers(texts: Sequence[str]) -> list[Server]:
@@ -35,7 +46,7 @@ def parse_servers(texts: Sequence[str]) -> list[Server]:
         if one.kind != first.kind:
             raise ValueError(f"the primary is {first.kind}, but replica {number} is {one.kind}")
         if _route(one) in map(_route, servers[:number]):
-            raise ValueError(f"{one.name} is there twice; give each server once")
+            raise ValueError(f"{display_name(one)} is there twice; give each server once")
         if not one.has_named_databases and one.database != first.database:
             raise ValueError(f"{one.name} is another database than {first.name}")
     return servers
@@ -57,11 +68,44 @@ def parse_server(text: str, region: str = DEFAULT_REGION) -> Server:
     raise ValueError(f"each URL must begin with one of {schemes}; for others, see docs/datastores")
 
 
+def members_of(server: Server) -> list[Server]:
+    """Returns a server for each host of a multi-host PostgreSQL URL, or else the server itself."""
+    if not is_multi_host(server):
+        return [server]
+    parts = urlsplit(server.url)
+    login = "".join(parts.netloc.rpartition("@")[:2])
+    options = (one for one in parts.query.split("&") if one.partition("=")[0] not in _HOST_OPTIONS)
+    parts, members = parts._replace(query="&".join(options)), []
+    for host, port in server.addresses:
+        name = f"[{host}]" if ":" in host and "/" not in host else quote(host, safe="")
+        members.append(replace(server, url=parts._replace(netloc=f"{login}{name}:{port}").geturl()))
+    return members
+
+
+def is_multi_host(server: Server) -> bool:
+    """Returns whether a PostgreSQL driver chooses among several hosts at each login."""
+    return server.kind == "postgres" and len(server.addresses) > 1
+
+
+def display_name(server: Server) -> str:
+    """Returns the name of a server for messages. It has all hosts, and the role to choose."""
+    if not is_multi_host(server):
+        return server.name
+    hosts = ",".join(one.address for one in members_of(server))
+    return f"{hosts}/{server.database} ({_option(server, 'target_session_attrs') or 'any'})"
+
+
 def _route(server: Server) -> tuple[str, ...]:
     """Returns what chooses a server. A pooler may go by the user, or by `options`."""
     if server.kind not in {"postgres", "mysql"}:
         return (server.name,)
-    return server.name, server.user, dict(parse_qsl(urlsplit(server.url).query)).get("options", "")
+    # One host name can also resolve to all members.
+    role = _option(server, "target_session_attrs")
+    return display_name(server), server.user, _option(server, "options"), role
+
+
+def _option(server: Server, name: str) -> str:
+    return dict(parse_qsl(urlsplit(server.url).query)).get(name, "")
 
 
 def _respelled(kind: str, rest: str) -> str:

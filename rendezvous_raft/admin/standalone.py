@@ -17,7 +17,7 @@ from rendezvous_raft.admin.findings import Finding
 from rendezvous_raft.admin.libraries import alembic_notes, check_adapters, check_queues
 from rendezvous_raft.admin.rehearsal.report import rehearse
 from rendezvous_raft.admin.rules import plan_rules
-from rendezvous_raft.admin.servers import Server, parse_servers
+from rendezvous_raft.admin.servers import Server, members_of, parse_servers
 from rendezvous_raft.admin.trial import Trial, behind_alias, covers
 from rendezvous_raft.errors import InvalidArgument
 from rendezvous_raft.instrument.automatic import RULES_FILE, load_rules
@@ -182,5 +182,9 @@ def _try_rule(
             yield Finding("failed", service, detail, "add it to `servers` in the rule")
         elif all(one.result != "failed" for one in checked):
             readable.append(replica)
+    others = {one.name: one for server in servers for one in members_of(server)[1:]}
+    for name in (name for name, one in others.items() if not covers(rule, one)):
+        detail = f"its rule does not cover {name}, which the driver can choose"
+        yield Finding("failed", service, detail, "add it to `servers` in the rule")
     yield from rehearse(table, rule, [primary, *readable], timeout_s)
     yield from of_deletion

@@ -10,6 +10,7 @@ from urllib.parse import quote, urlsplit
 
 from rendezvous_raft.admin.failures import AGAIN, OperationFailed
 from rendezvous_raft.admin.findings import Finding, explain, lacks_table
+from rendezvous_raft.admin.servers import is_multi_host
 from rendezvous_raft.instrument.rule import Rule
 from rendezvous_raft.monitor.ports import ProbeError
 from rendezvous_raft.monitor.primaries import DATABASES, SLOW_TIMEOUT_S, Database, connected
@@ -39,6 +40,13 @@ def behind_alias(server: Server) -> Server | None:
                 url = urlsplit(server.url)._replace(path=f"/{quote(name, safe='')}")
                 return replace(server, url=url.geturl())
     return None
+
+
+def is_read_only(server: Server) -> bool:
+    """Returns whether a server says that it takes no writes. A `Trial` explains a failure."""
+    with suppress(ProbeError), connected(server) as database:
+        return not database.accepts_writes()
+    return False
 
 
 def covers(rule: Rule, server: Server) -> bool:
@@ -82,7 +90,7 @@ class Trial:
         effect = "nothing was changed"
         try:
             with connected(
-                self.primary, for_cluster=self.for_cluster, timeout_s=SLOW_TIMEOUT_S
+                self.primary, for_cluster=self._as_monitor(self.primary), timeout_s=SLOW_TIMEOUT_S
             ) as database:
                 database.refuse_replica()
                 database.protect_subscribers(self._ready_slots(), creates=True)
@@ -101,12 +109,16 @@ class Trial:
         """
         if not (self.replicas and DATABASES[self.primary.kind].has_tables):
             return [], []
+        # A pair names two addresses, but any host of a multi-host URL may answer.
+        replicas = [one for one in self.replicas if not is_multi_host(one)]
+        if is_multi_host(self.primary) or not replicas:
+            return [], []
         trial = replace(self, timeout_s=PAIR_TIMEOUT_S)
         branch_id = DOCTOR_PREFIX + IdFactory().request_id()
         if (written := trial.write(branch_id)[0]).result != "ok":
             return [], [f"the rule gets no `pairs`: {written.detail}"]
         pairs, warnings = [], []
-        for replica in self.replicas:
+        for replica in replicas:
             if doubt := self._doubt(replica, branch_id):
                 warnings.append(f"`pairs` of the rule leaves out {replica.name}: {doubt}")
             elif (pair := [self.primary.address, replica.address]) not in pairs:
@@ -169,11 +181,15 @@ class Trial:
         stack, database = (self._idle or {}).pop(server.url, None) or (ExitStack(), None)
         with stack:
             database = database or stack.enter_context(
-                connected(server, self.rule, for_cluster=self.for_cluster)
+                connected(server, self.rule, for_cluster=self._as_monitor(server))
             )
             yield database
             if self._idle is not None and server.url not in self._idle:
                 self._idle[server.url] = stack.pop_all(), database
+
+    def _as_monitor(self, server: Server) -> bool:
+        """Returns whether to connect as a monitor does, which takes only one host."""
+        return self.for_cluster and not is_multi_host(server)
 
     def _doubt(self, replica: Server, branch_id: str) -> str:
         """Waits for a marker. Returns why the server may be no replica, or else nothing."""

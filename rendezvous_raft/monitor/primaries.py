@@ -369,7 +369,25 @@ class _Redis(Database):
             f"{self._server.name}: {markers.NO_CLUSTER}, so reads are protected only with a single"
             " shard, a plain client and the right +cluster|info; use a server without cluster mode"
         )
-        return [risk] * bool(is_cluster) + self.evictions()
+        return [risk] * bool(is_cluster) + self.evictions() + self._sentinel_risks()
+
+    def _sentinel_risks(self) -> list[str]:
+        """Returns a warning if Sentinel can choose a replica that the rule does not cover."""
+        serves, database = getattr(self._rule, "serves", None), self._server.database
+        facts = self._client.info("replication") if serves else {}
+        replicas = (one for one in facts.values() if isinstance(one, dict) and "ip" in one)
+        names = (f"{one['ip']}:{one.get('port')}/{database}" for one in replicas)
+        if not (uncovered := [name for name in names if serves and not serves(name)]):
+            return []
+        try:  # Each Sentinel subscribes to this channel on the servers that it watches.
+            ((_, sentinels),) = self._client.pubsub_numsub("__sentinel__:hello")
+        except import_module("redis").RedisError:  # The application's user need not have the right.
+            return []
+        risk = (
+            f"Sentinel can choose {', '.join(uncovered)}, which the rule does not cover, so reads"
+            f' there may be stale; set `servers = ["*/{database}"]` in the rule'
+        )
+        return [risk] if sentinels else []
 
     def write_marker(self, branch_id: str) -> None:
         now_ms = time.time_ns() // 1_000_000

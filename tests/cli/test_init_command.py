@@ -230,3 +230,18 @@ def test_a_missing_driver_is_named(monkeypatch):
 def test_a_mistake_is_named_and_nothing_is_written(words, message):
     assert message in command("init", *words, status=2)
     assert not list(Path().iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "place", ["127.0.0.1:1,[::1]:2/shop?", "/shop?host=127.0.0.1,::1&port=1,2&"]
+)
+def test_monitors_watch_each_host_of_a_multi_host_url(place):
+    url = f"postgresql://app:Zq@{place}sslmode=require&target_session_attrs="
+    assert "is there twice" in command("init", url + "primary", url + "primary", status=2)
+    command("init", url + "primary", url + "prefer-standby")
+    [watch] = load_monitor_config(MONITOR).watch
+    assert watch.probe.primary
+    assert watch.probe.endpoints == tuple(
+        f"postgresql://app:Zq@{one}/shop?sslmode=require" for one in ("127.0.0.1:1", "[::1]:2")
+    )

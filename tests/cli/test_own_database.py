@@ -12,6 +12,7 @@ import tomllib
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from pkgutil import resolve_name
+from urllib.parse import urlsplit
 
 import pytest
 from click.testing import CliRunner
@@ -545,3 +546,57 @@ async def test_doctor_logs_in_to_the_primary_once_and_three_times_for_a_library(
         before = link.statistics().connections_total
         assert "warning" not in await command("doctor", primary, replica)
         assert 0 < link.statistics().connections_total - before <= 4
+
+
+def multi_host_urls(store):
+    """Returns the URLs for writes and for reads. The replica is the first host of both."""
+    primary, replica = (urlsplit(one).netloc.partition("@")[2] for one in urls_of(store))
+    url = urls_of(store)[0].replace(primary, f"{replica},{primary}")
+    return [f"{url}?target_session_attrs={one}" for one in ("read-write", "prefer-standby")]
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_doctor_demands_a_rule_for_each_host_of_a_multi_host_url(store):
+    await command(*STANDALONE, *(urls := multi_host_urls(store)))
+    assert "pairs" not in RULES.read_text()
+    said = await command("doctor", "--timeout", "60", *urls)
+    assert "(prefer-standby) gets its checkpoint" in said
+    assert "warning" not in said
+    replica = urlsplit(urls_of(store)[1]).port
+    RULES.write_text(RULES.read_text().replace('["*/', f'["*:{replica}/'))
+    assert "which the driver can choose" in await command("doctor", *urls, status=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_multi_host_urls_work_with_a_cluster(store, monkeypatch):
+    monkeypatch.setattr(report, "MAPPERS", ("django",))
+    await command("init", "--apply-schema", *(urls := multi_host_urls(store)))
+    async with dev(monkeypatch):
+        for given in (urls, ()):
+            assert "warning" not in await command("doctor", "--timeout", "60", *given)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_doctor_does_not_claim_a_checkpoint_that_a_fresh_read_skips(store):
+    await command(*STANDALONE, (urls := urls_of(store))[0])
+    await administer(store)
+    replica = store.connect("us")
+    await replica.run("SELECT pg_promote()")
+    await replica.close()
+    # The trigger stands in for an external tool that copies rows to a writable server.
+    copy = "format('INSERT INTO rendezvous_branches (branch_id) VALUES (%L)', NEW.branch_id)"
+    primary = store.connect("eu")
+    await primary.run("CREATE EXTENSION dblink")
+    await primary.run(
+        "CREATE FUNCTION copy_row() RETURNS trigger LANGUAGE plpgsql AS"
+        f" $$ BEGIN PERFORM dblink_exec('{urls[1]}', {copy}); RETURN NEW; END $$"
+    )
+    await primary.run(
+        "CREATE TRIGGER copy_row AFTER INSERT ON rendezvous_branches"
+        " FOR EACH ROW EXECUTE FUNCTION copy_row()"
+    )
+    await primary.close()
+    said = await command("doctor", "--timeout", "60", *urls)
+    assert re.search("warning.*takes no checkpoint, and may be stale.*`pairs`", said), said

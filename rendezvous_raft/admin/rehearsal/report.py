@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from rendezvous_raft.admin.findings import Finding, explain, not_arrived
 from rendezvous_raft.admin.rehearsal import steps
 from rendezvous_raft.admin.rehearsal.steps import Outcome, Script, Step, Verdict
+from rendezvous_raft.admin.servers import display_name, is_multi_host
 from rendezvous_raft.admin.trial import creation_command
 from rendezvous_raft.instrument.automatic import INSTRUMENTORS
 from rendezvous_raft.instrument.rule import Rule
@@ -122,7 +123,7 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
     step, number, verdict, cause = outcome
     server, service = servers[number], rule.service
     is_shared = any(one.name == server.name and one.user != server.user for one in servers)
-    name = f"{server.name} as {server.user}" if is_shared else server.name
+    name = display_name(server) + (f" as {server.user}" if is_shared else "")
     ending = "may be stale, and increments rendezvous_reads_without_evidence_total"
     if rule.on_timeout == "raise":
         ending = "raises, unless [[receive]] lets it proceed"
@@ -133,6 +134,10 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         return Finding("ok", service, f"if {name} lags, a read {waits}")
     if verdict is Verdict.LATE:
         return not_arrived(service, name, timeout_s)
+    if verdict is Verdict.SKIPPED:
+        detail = f"a fresh read of {name} takes no checkpoint, and may be stale: {cause}"
+        advice = "make that server read-only, or list it in the rule's `pairs`"
+        return Finding("warning", service, detail, advice)
     if verdict is Verdict.ONLY_WRITERS:
         detail = (
             f"if {name} lags, a read falls back to the primary only in a process whose earlier"
@@ -140,6 +145,8 @@ def _finding(outcome: Outcome, rule: Rule, servers: Sequence[Server], timeout_s:
         )
         pair = json.dumps([servers[0].address, server.address])
         advice = f"add `pairs = [{pair}]` to the rule, or extend its list"
+        if is_multi_host(servers[0]) or is_multi_host(server):
+            advice = "list the primary with each replica in the rule's `pairs`"
         return Finding("warning", service, f"{detail} {waits}", advice)
     if verdict is Verdict.ONLY_READ_COMMITTED:
         detail = (

@@ -23,18 +23,20 @@ from rendezvous_raft.admin.trial import POLL_INTERVAL_S
 from rendezvous_raft.client.evidence import Reason, reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.errors import RendezvousError
-from rendezvous_raft.instrument import failed_markers, fresh, moved_reads, suppress
+from rendezvous_raft.instrument import failed_markers, moved_reads, suppress
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.monitor.primaries import is_replica_set, one_line
 from rendezvous_raft.protocol import horizon
 from rendezvous_raft.protocol.ids import IdFactory
 from rendezvous_raft.settings.datastores import Server
+from rendezvous_raft.tracking.budgets import memory_of
 
 HELD_S = 0.05
 """How long a read waits for a write that does not exist, to show that reads wait at all."""
 MOVE_S_MAX = 10.0
 """The longest time that a read gets for its move."""
 WARNINGS_MAX = 1_000
+_LOOKS_LIKE_PRIMARY = "it looks like a primary"
 
 
 class Step(StrEnum):
@@ -55,6 +57,8 @@ class Verdict(StrEnum):
     FAILS = auto()
     LATE = auto()
     """The replica has not shown the marker in time."""
+    SKIPPED = auto()
+    """A fresh read takes the replica for a primary, and so takes no checkpoint."""
     ONLY_WRITERS = auto()
     """A read moves only in a process that has written."""
     ONLY_READ_COMMITTED = auto()
@@ -150,8 +154,13 @@ class Rehearsal:
     def _read_fresh(self, number: int) -> None:
         # A mapper has the primary in its settings. A bare driver reveals it only by a login.
         needed = (number,) if self._script.mapper else (0, number)
-        with self._application(*needed, fresh=True) as clients, self._uncounted(), fresh():
-            clients[number].answerer()
+        with self._application(*needed, fresh=True) as clients, self._uncounted():
+            with use_session(request := new_request()):
+                answerer = clients[number].answerer()
+            # A read that skips its checkpoint succeeds too. Only the primary may skip it.
+            with suppress():
+                if not (memory_of(request).checkpoints or answerer == clients[0].answerer()):
+                    raise _Fault(_LOOKS_LIKE_PRIMARY, Verdict.SKIPPED)
 
     def _try_moves(self, number: int, *, is_late: bool) -> Outcome:
         script = self._script
