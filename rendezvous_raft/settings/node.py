@@ -182,6 +182,9 @@ class NodeConfig(Settings):
     grpc_streams_per_connection_max: Annotated[int, Field(ge=16, le=1_000_000)] = 4_096
     """Concurrent calls on one connection. Every parked wait counts, so a low value would block the
     closes that release them."""
+    grpc_server: Literal["auto", "aio"] = "auto"
+    """`auto` uses the fast queue server if it works with the installed grpcio. `aio` always uses
+    `grpc.aio`."""
     reflection: bool = False
     """Whether to serve gRPC reflection. Meant for development."""
     limits: dict[str, int] = Field(default_factory=dict)

@@ -29,7 +29,12 @@ import collections, gc, json, signal, sys
 from rendezvous_raft.settings.node import load_node_config
 from rendezvous_raft.server.main import run_node
 
+class Control:
+    def __init__(self):
+        self.cycle = self
+
 def tell(*_):
+    Control()
     gc.set_debug(gc.DEBUG_SAVEALL)
     gc.collect()
     gc.set_debug(0)
@@ -48,8 +53,8 @@ signal.signal(signal.SIGUSR1, tell)
 sys.exit(run_node(load_node_config(), on_ready=announce))
 """
 OF_GRPC = ("_Metadatum", ".tuple", "_HandlerCallDetails", "find_method_handler", "_or_method")
-"""Ends of the types in a cycle that gRPC makes when it looks up the method of a call. It is garbage
-before the call begins."""
+"""Ends of the types in a cycle that `grpc.aio` makes when it looks up the method of a call. It is
+garbage before the call begins."""
 CALLS = 10
 """Of each kind."""
 
@@ -98,8 +103,8 @@ class Node:
 
 
 @asynccontextmanager
-async def node_without_a_collector() -> AsyncIterator[Node]:
-    process = start_process(WITHOUT_A_COLLECTOR)
+async def node_without_a_collector(server: str) -> AsyncIterator[Node]:
+    process = start_process(WITHOUT_A_COLLECTOR, RENDEZVOUS_GRPC_SERVER=server)
     try:
         yield Node(process)
     finally:
@@ -113,9 +118,10 @@ async def refused(calls: Iterable[Awaitable[object]]) -> None:
 
 
 @pytest.mark.slow
-async def test_what_calls_leave_behind_needs_no_collector() -> None:
+@pytest.mark.parametrize("server", ["auto", "aio"])
+async def test_what_calls_leave_behind_needs_no_collector(server: str) -> None:
     """Else it would stay for ever, once it is frozen."""
-    async with node_without_a_collector() as node:
+    async with node_without_a_collector(server) as node:
         assert node.at_start["threshold"] == OBJECTS_BETWEEN_COLLECTIONS
         assert node.at_start["frozen"] > OBJECTS_BETWEEN_COLLECTIONS
         node.garbage()  # of its start
@@ -123,8 +129,8 @@ async def test_what_calls_leave_behind_needs_no_collector() -> None:
             await make_calls(client)
         await make_http_calls(f"http://{node.http_address}/v1")
         found = node.garbage()
-        assert found, "not even what gRPC makes"
-        assert [name for name in found if not name.endswith(OF_GRPC)] == []
+        allowed = OF_GRPC if server == "aio" else ()
+        assert [name for name in found if not name.endswith(allowed)] == ["__main__.Control"]
 
 
 async def make_http_calls(url: str) -> None:

@@ -128,6 +128,7 @@ class HttpServer:
         checks: HealthChecks,
         config: NodeConfig,
         version: str,
+        grpc_server: str,
         registry: MetricsRegistry,
         node_metrics: NodeMetrics,
         access: Access,
@@ -142,6 +143,7 @@ class HttpServer:
         self._checks = checks
         self._config = config
         self._version = version
+        self._grpc_server = grpc_server
         self._registry = registry
         self._node_metrics = node_metrics
         self._started_s = node.clock.monotonic_s()
@@ -336,6 +338,7 @@ class HttpServer:
             "pid": os.getpid(),
             "version": self._version,
             "python": platform.python_version(),
+            "grpc_server": self._grpc_server,
             "uptime_s": round(self._node.clock.monotonic_s() - self._started_s, 3),
             "role": status.role.value,
             "term": status.term,

@@ -37,6 +37,7 @@ class GatewayConfig(Settings):
     grpc_tls_crl: Path | None = None
     """Revocation lists of those authorities. The gateway reloads the file when it changes."""
     grpc_streams_per_connection_max: Annotated[int, Field(ge=16, le=1_000_000)] = 4_096
+    grpc_server: Literal["auto", "aio"] = "auto"
     batch_delay_s: Annotated[float, Field(ge=0, le=0.1)] = 0.02
     """Under load, how long a call may wait for others to share its batch."""
     drain_timeout_s: Annotated[float, Field(ge=0, le=600)] = 10.0

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from rendezvous_raft.errors import RendezvousError
 from rendezvous_raft.server.process.grpc_server import release_port
+from rendezvous_raft.server.process.server_choice import GrpcServer, name_of
 from rendezvous_raft.types import Role, Standing
 
 if TYPE_CHECKING:
     import socket
 
-    import grpc.aio
     from structlog.typing import FilteringBoundLogger
 
     from rendezvous_raft.node.member import AnyMember
@@ -82,7 +82,7 @@ class Server:
 
     node: AnyMember
     """Answers the calls."""
-    grpc_servers: tuple[grpc.aio.Server, ...]
+    grpc_servers: tuple[GrpcServer, ...]
     """The server of the native API, then those for clients of the original Rendezvous."""
     grpc_address: str
     """Where gRPC clients connect, with the port that was bound."""
@@ -131,7 +131,9 @@ class Server:
         if self.http.api is not None:
             self.http.api.is_started = True
         notice = self.notice()
-        self.logger.info("node_started", **asdict(notice))
+        self.logger.info(
+            "node_started", **asdict(notice), grpc_server=name_of(self.grpc_servers[0])
+        )
         return notice
 
     def notice(self) -> ReadyNotice:
