@@ -18,7 +18,6 @@ from rendezvous_raft.server.api.authorization import close_as_permitted
 from rendezvous_raft.server.api.execute import ExecuteMethod
 from rendezvous_raft.server.api.forwarding import accept_batches
 from rendezvous_raft.server.api.registrations import Registrations
-from rendezvous_raft.server.api.responses import Responses
 from rendezvous_raft.server.api.rpcs import WAIT_MARGIN_S, Rpc, WaitSteps
 from rendezvous_raft.types import BranchId, Revision
 
@@ -161,16 +160,14 @@ class MetadataService:
     ) -> pb.RegisterBranchResponse:
         """Registers a branch, and its request if that is unknown (W2)."""
         registration = self._registrations.read_one(request, call)
-        result, at = await self._node.register_branches(registration, deadline_s=call.deadline_s)
-        return Responses(self._node).fill(pb.RegisterBranchResponse(), registration, result, at)
+        return await self._registrations.register(registration, call, pb.RegisterBranchResponse())
 
     async def register_branches(
         self, request: pb.RegisterBranchesRequest, call: Call
     ) -> pb.RegisterBranchesResponse:
         """Registers several branches of one request, all or none (W3)."""
         registration = self._registrations.read_several(request, call)
-        result, at = await self._node.register_branches(registration, deadline_s=call.deadline_s)
-        return Responses(self._node).fill(pb.RegisterBranchesResponse(), registration, result, at)
+        return await self._registrations.register(registration, call, pb.RegisterBranchesResponse())
 
     async def close_branch(
         self, request: pb.CloseBranchRequest, call: Call
