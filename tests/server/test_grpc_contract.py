@@ -19,6 +19,9 @@ from support.waiting import until
 
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
 from rendezvous_raft.protocol.limits import GRPC_MESSAGE_BYTES_MAX
+from rendezvous_raft.server.gateway.batching import Batching
+from rendezvous_raft.server.gateway.process import Gateway
+from rendezvous_raft.server.gateway.settings import GatewayConfig
 from rendezvous_raft.server.process.grpc_server import server_options
 from rendezvous_raft.server.process.server_choice import name_of, new_server
 
@@ -339,3 +342,40 @@ async def test_a_shutdown_sends_parked_waits_to_another_node(secured):
     assert {await wait.code() for wait in waits} == {Code.UNAVAILABLE}
     (details,) = {await wait.details() for wait in waits}
     assert "use another node" in details
+
+
+async def test_a_delayed_write_outlives_its_stream_at_a_gateway(kind, stack, secured, monkeypatch):
+    """The gateway reads the caller's certificate from the call after the client has left."""
+    held, departure = [], asyncio.Event()
+
+    async def hold(batching):
+        held.append(asyncio.current_task())
+        await departure.wait()
+
+    monkeypatch.setattr(Batching, "__aenter__", hold)
+    config = GatewayConfig(
+        endpoints=(secured.server.grpc_address,),
+        grpc_address="127.0.0.1:0",
+        http_address="127.0.0.1:0",
+        grpc_tls_cert=secured.issued["gateway"].certificate,
+        grpc_tls_key=secured.issued["gateway"].key,
+        grpc_tls_client_ca=secured.authority.file,
+        grpc_server=SETTINGS[kind],
+    )
+    gateway = Gateway(config)
+    await gateway.start()
+    stack.push_async_callback(gateway.close, at_once=True)
+    channel = secured.channel("client", gateway.grpc_address)
+    write = {"request_id": "late", "branch": {"branch_id": "b", "service": "posts"}}
+    items = [
+        pb.ExecuteItem(sequence=1, register_branch=write, may_delay=True),
+        pb.ExecuteItem(sequence=2, wait_request={"request_id": "r"}),
+    ]
+    stream = channel.stream_stream(METHODS + "Execute")()
+    await stream.write(pb.ExecuteRequest(items=items).SerializeToString())
+    await until(lambda: len(held) == 2)
+    stream.cancel()
+    await until(held[1].done)
+    await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")
+    departure.set()
+    await until(lambda: "late" in secured.state.requests)
