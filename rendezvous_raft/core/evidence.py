@@ -33,12 +33,12 @@ class Doubt(enum.StrEnum):
 
 def doubt_about(state: State, request_id: RequestId) -> Doubt | None:
     """Returns why the state may lack an open branch that was registered in a request (T3)."""
-    request = state.requests.get(request_id)
-    if request is None:
+    doubt = state.requests.doubt_of(request_id)
+    if doubt is None:
         return doubt_about_absent(state, request_id)
     if state.sharding and _is_lost(state.sharding, request_id):
         return Doubt.SHARD_LOST
-    return Doubt(request.doubt) if request.doubt else None
+    return Doubt(doubt) if doubt else None
 
 
 def doubt_about_absent(state: State, request_id: RequestId) -> Doubt | None:

@@ -190,6 +190,24 @@ class Requests(Mapping[RequestId, Request]):
             or self._overdue.get(request_id)
         )
 
+    def get_open(self, request_id: RequestId) -> Request | None:
+        """Returns a request if it has an open branch. Such a request is never packed."""
+        return self._open.get(request_id) or self._overdue.get(request_id)
+
+    def count_branches(self, request_id: RequestId) -> int:
+        """Returns how many branches a request has, without unpacking it. 0 if it is absent."""
+        stored = self.stored(request_id)
+        if isinstance(stored, tuple):
+            return (len(stored) - 1) // 2
+        return 0 if stored is None else len(stored.branches)
+
+    def doubt_of(self, request_id: RequestId) -> str | None:
+        """Returns the `doubt` of a request, without unpacking it. None if it is absent."""
+        stored = self.stored(request_id)
+        if isinstance(stored, tuple):
+            return "" if len(stored) % 2 else stored[-1].doubt
+        return None if stored is None else stored.doubt
+
     @overload
     def get(self, request_id: RequestId, /) -> Request | None: ...
     @overload

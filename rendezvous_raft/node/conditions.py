@@ -153,6 +153,7 @@ OPEN_BRANCHES_EXAMINED_MAX = 1_000
 WATCHED_MAX = 32
 """The open branches by which a wait notices that it is blocked before its turn to be evaluated, and
 by which a wait that gives way (S5) notices that a write has arrived."""
+_BLOCKED, _IMMEDIATE = WaitOutcome.BLOCKED, WaitOutcome.IMMEDIATE  # slow to read in Python 3.11
 
 
 class Wakes:
@@ -390,7 +391,7 @@ class Condition:
         """Returns the answer to a wait that is over, or raises the error that was found."""
         if self.error is not None:
             raise self.error.with_traceback(None)
-        outcome = WaitOutcome.BLOCKED if waiter.was_blocked else WaitOutcome.IMMEDIATE
+        outcome = _BLOCKED if waiter.was_blocked else _IMMEDIATE
         return WaitAnswer(
             outcome,
             blocked_for_s,

@@ -90,11 +90,12 @@ class Names:
 
     def of_wait(self, request_id: RequestId, scope: Scope) -> tuple[UnannouncedName, ...]:
         """Returns the names because of which a wait may overlook a write (N2)."""
-        state = self._replicator.machine.state
-        request = state.requests.get(request_id)
-        if _is_plainly_right(state, request, scope):
+        if not scope.region and not scope.services:  # the wait covers all names
             return ()
-        return self._report(_of_wait(state, request, scope))
+        state = self._replicator.machine.state
+        if _is_plainly_right(state, state.requests.get_open(request_id), scope):
+            return ()
+        return self._report(_of_wait(state, state.requests.get(request_id), scope))
 
     def _report(self, names: Iterator[UnannouncedName]) -> tuple[UnannouncedName, ...]:
         found = tuple(islice(names, REPORTED_MAX))

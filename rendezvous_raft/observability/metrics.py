@@ -68,9 +68,9 @@ class Histogram(PlainHistogram):
     """A histogram that takes the equal observations of a whole batch at once."""
 
     def record(self, amount: float, count: int = 1) -> None:
-        """Does what `count` calls of `observe` do, in less time than one of them takes."""
-        self._sum.inc(amount * count)
-        self._buckets[bisect_left(self._upper_bounds, amount)].inc(count)
+        """Does what `count` calls of `observe` do, without its locks. Only for the event loop."""
+        self._sum._value += amount * count  # noqa: SLF001
+        self._buckets[bisect_left(self._upper_bounds, amount)]._value += count  # noqa: SLF001
 
 
 class LabelCap:

@@ -75,6 +75,20 @@ def test_a_packed_request_has_the_same_content(content, names, monkeypatch):
     assert all_that_shows(packed) == all_that_shows(loaded) == all_that_shows(unpacked)
 
 
+@pytest.mark.parametrize("doubt", ["", "evicted"])
+@pytest.mark.parametrize("content", CONTENTS)
+def test_what_a_wait_asks_first_needs_no_unpacking(content, doubt, monkeypatch):
+    state = settled(CONTENTS[content]).machine.state
+    request = state.request_to_change("r1")
+    request.doubt = doubt
+    state.move_to_end(request)
+    monkeypatch.delattr("rendezvous_raft.core.packing.unpack")
+    assert isinstance(state.requests.stored("r1"), tuple)
+    assert state.requests.get_open("r1") is None
+    assert state.requests.count_branches("r1") == len(CONTENTS[content])
+    assert state.requests.doubt_of("r1") == doubt
+
+
 def test_repeated_and_late_commands_leave_it_packed():
     # semantics: G2, W4
     log = settled([branch("a", "eu", "us")])

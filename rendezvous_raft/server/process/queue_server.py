@@ -33,11 +33,11 @@ from grpc._cython import cygrpc  # noqa: TID251
 
 from rendezvous_raft.observability.logs import get_logger
 
-CALLS_PER_TURN_MAX = 32
+CALLS_PER_TURN_MAX = 64
 """New calls in one turn of the event loop. The others wait in gRPC's core."""
-COMPLETIONS_PER_TURN_MAX = 8 * CALLS_PER_TURN_MAX
+COMPLETIONS_PER_TURN_MAX = 4 * CALLS_PER_TURN_MAX
 """A unary call has up to four. Thousands arrive at once when a client with parked waits leaves."""
-SLICE_S = 0.005
+SLICE_S = 0.01
 """Time in one turn for starting handlers, so that expensive calls do not delay heartbeats."""
 QUIET_TURNS = 2
 """Turns without a completion before the watcher takes over. Most answers leave within them."""
