@@ -241,6 +241,7 @@ async def test_a_broken_file_is_logged_once_and_the_one_before_goes_on(
         finally:
             await server.close(drain_timeout_s=0)
     events = [entry for entry in logs if entry["event"].startswith("certificate")]
+    events = [one for one in events if one["event"] != "certificate_expiring"]  # from a timer
     assert [entry["event"] for entry in events] == ["certificate_loaded", "certificate_unusable"]
     assert events[1]["plane"] == "grpc"
     assert "n1.pem: contains no PEM certificate" in events[1]["reason"]
