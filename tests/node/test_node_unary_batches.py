@@ -52,7 +52,9 @@ async def test_a_rejection_or_a_refusal_fails_only_its_own_call(callers):
     await settle()
     assert callers.queued == [4]
     assert await callers.outcomes() == ["b0", "AlreadyExists", "b1", "b2", "Overloaded"]
-    assert callers.calls[3].result().revision == callers.engine.machine.state.branches["b2"].revision
+    assert (
+        callers.calls[3].result().revision == callers.engine.machine.state.branches["b2"].revision
+    )
 
 
 @pytest.mark.parametrize("turns", range(4))
