@@ -91,7 +91,7 @@ async def serve(stack, handler):
     return await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{port}"))
 
 
-@pytest.mark.parametrize(("cost_s", "most"), [(0.002, 3), (1, 1)])
+@pytest.mark.parametrize(("cost_s", "most"), [(0.4 * queue_server.SLICE_S, 3), (1, 1)])
 async def test_a_flood_leaves_turns_for_heartbeats(monkeypatch, cost_s, most):
     started, turn = Counter(), 0
     clock = SimpleNamespace(monotonic=lambda: started.total() * cost_s)

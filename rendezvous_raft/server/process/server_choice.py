@@ -16,7 +16,7 @@ import grpc.aio
 from rendezvous_raft.observability.logs import get_logger
 
 TESTED_GRPCIO = tuple(f"1.{minor}" for minor in range(72, 87))
-"""The release series that `tests/server/test_grpc_contract.py` has passed with, oldest first."""
+"""Release series. CI runs `tests/server/test_grpc_contract.py` with the first and the last."""
 CHECK_TIMEOUT_S = 10.0
 """For the test call at the start, which usually takes a few milliseconds."""
 _is_usable: dict[str, bool] = {}
