@@ -59,13 +59,13 @@ def name_of_bson(request):
 class Proxies:
     """The proxies of one process. Their threads end with the process."""
 
-    def __init__(self, name_of, point, on_fault):
+    def __init__(self, name_of, point):
         self.step = ""
         """Empty while the application opens its own connections."""
         self.trips = Counter()
         self.open_connections = set()
         self.fault_ends_s = None
-        self.point, self._on_fault = point, on_fault
+        self.point = point
         self._name_of, self._stalled, self._lock = name_of, "", threading.Lock()
 
     def listen(self, server, port):
@@ -123,7 +123,6 @@ class Proxies:
             if point.fault == STALL:
                 self.fault_ends_s += STALL_S
                 self._stalled = trip.server
-            self._on_fault()
             return point.fault
 
     def _sit_out_stall(self, server):

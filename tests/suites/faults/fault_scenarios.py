@@ -47,11 +47,11 @@ class Datastore(NamedTuple):
 
 
 class _Scenario(ExitStack):
-    def __init__(self, datastore, point, on_fault, *, is_strict):
+    def __init__(self, datastore, point, *, is_strict):
         super().__init__()
         self._kind = APPLICATIONS[datastore.kind]
         self._datastore, self._point, self._is_strict = datastore, point, is_strict
-        self.proxies = Proxies(self._kind.name_of, point, on_fault)
+        self.proxies = Proxies(self._kind.name_of, point)
         self.violations, self.trips = [], []
 
     def run(self):
@@ -91,7 +91,8 @@ class _Scenario(ExitStack):
         self.proxies.point, self.proxies.step = None, "recovery"
         self.trips = [one for one in list(self.proxies.trips) if one.step not in {"", "recovery"}]
         if (end_s := self.proxies.fault_ends_s) is not None:
-            pause_until((end_s if self._is_strict else max(end_s, time.monotonic())) + RECOVERY_S)
+            end_s = end_s if self._is_strict else max(end_s, time.monotonic())
+            pause_until(end_s + RECOVERY_S + starved_s(os.getpid()))
         return end_s is not None
 
     def _expect(self, holds, violation):
@@ -204,13 +205,15 @@ class Probes(_Scenario):
 
     def _steps(self, is_ready):
         self._await(is_ready, "the monitor does not start")
-        ready_s = time.monotonic()
+        ready_s = time.monotonic() - starved_s(os.getpid())
         self._close_branch()
         if not self._recover():
             return
-        if self._is_strict and (end_s := self.proxies.fault_ends_s):
-            self._expect(is_ready() and ready_s < end_s + RECOVERY_S, "the monitor is ready late")
-        self._await(is_ready, "the monitor stays unready without traffic")
+        if not is_ready():
+            self._await(is_ready, "the monitor stays unready without traffic")
+            ready_s = time.monotonic() - starved_s(os.getpid())
+        is_late = ready_s > self.proxies.fault_ends_s + RECOVERY_S
+        self._expect(not (self._is_strict and is_late), "the monitor is ready late")
         self._close_branch()
 
     def _close_branch(self):
@@ -224,6 +227,14 @@ class Probes(_Scenario):
 
 
 _FAILED = object()
+
+
+def starved_s(pid):
+    """Returns how long the main thread of a process has waited for a CPU. Only Linux tells."""
+    try:
+        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
+    except OSError:
+        return 0.0
 
 
 def _new_key():

@@ -20,13 +20,14 @@ from random import Random
 from typing import NamedTuple
 
 from fault_applications import APPLICATIONS
-from fault_proxy import FAULTS, Point
+from fault_proxy import FAULTS, Point, pause_until
+from fault_scenarios import starved_s
 
 from rendezvous_raft.monitor.settings import WatchConfig
 
 RUNS_MAX = 40
-STARTING_MAX = 4
-"""Runs that have not come to their fault yet. This limit adapts the pace to the machine."""
+SPACING_S = 0.2
+"""The shortest time between two starts. None follows while the runs are short of CPU time."""
 RUN_S_MAX = 240
 
 
@@ -81,25 +82,26 @@ def _import_drivers(datastore):
 
 def _run_all(new_scenario, points, directory):
     forks, waiting, running, runs = multiprocessing.get_context("fork"), list(points), {}, []
-    starting = set()
+    last_s, debt_s = {}, 0.0
     while waiting or running:
-        while waiting and len(running) < RUNS_MAX and len(starting) < STARTING_MAX:
+        starved = {process.pid: starved_s(process.pid) for process, _ in running.values()}
+        more_s = sum(starved[pid] - last_s.get(pid, 0.0) for pid in starved)
+        last_s, debt_s = starved, 0.7 * debt_s + more_s  # about the last second
+        if waiting and len(running) < RUNS_MAX and debt_s < 1.0:
             point, log = waiting.pop(), directory / f"{time.monotonic_ns()}.log"
             receiver, sender = forks.Pipe(duplex=False)
             with sender:
                 process = forks.Process(target=_run, args=(new_scenario, point, log, sender))
                 process.start()
             running[receiver] = process, Run(point, log, ["it hangs or has crashed"], [], True)
-            starting.add(receiver)
-        for receiver in wait(running):
-            starting.discard(receiver)
-            process, run = running[receiver]
-            with suppress(EOFError):
-                run = receiver.recv()  # None announces the fault.
-            if run is not None:
-                del running[receiver]
-                receiver.close(), process.kill(), process.join()
-                runs.append(run)
+        pause_until(time.monotonic() + SPACING_S)
+        for receiver in wait(running, 0):
+            process, run = running.pop(receiver)
+            with receiver, suppress(EOFError):
+                run = receiver.recv()
+            process.kill()
+            process.join()
+            runs.append(run)
     return runs
 
 
@@ -107,7 +109,7 @@ def _run(new_scenario, point, log, sender):
     with log.open("w") as file:
         os.dup2(file.fileno(), 1), os.dup2(file.fileno(), 2)
     faulthandler.dump_traceback_later(RUN_S_MAX, exit=True)
-    scenario = new_scenario(point, partial(sender.send, None))
+    scenario = new_scenario(point)
     try:
         scenario.run()
     except Exception as error:  # noqa: BLE001 - any error of a call is a finding
