@@ -285,7 +285,8 @@ class Twins:
         """Ends the transaction of an idle twin, and may ask its server for room."""
         end: Callable[[Twin], None] = self.discard
         try:
-            with ignore(Exception), twin.within(ATTEMPT_S_MIN):  # tidy: allow swallowing: it closes
+            limit = twin.within(ATTEMPT_S_MIN)
+            with ignore(Exception), limit:  # tidy: allow swallowing: no read has it
                 await twin.roll_back()
                 if checks:
                     await twin.check_usage()
