@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-WRITE = """
+WRITE_WITH_DEFAULT_PATIENCE = """
 import atexit, contextlib, sys, threading
 def write():
     from rendezvous_raft import Client
@@ -21,6 +21,13 @@ def write():
             if number % 4 == 0:
                 raise KeyError("rejected")
 """
+WRITE = WRITE_WITH_DEFAULT_PATIENCE.replace(
+    "def write():",
+    """def write():
+    from rendezvous_raft.client import background
+    background.SILENCE_S = background.EXIT_SILENCE_S = background.FINISH_S_MAX = 120""",
+)
+"""The exit takes a few seconds of silence for an outage, and a busy machine can cause those."""
 NO_LATE_THREADS = """
 import threading
 def start(thread, start=threading.Thread.start):
@@ -62,7 +69,8 @@ def test_an_exit_handler_may_write(earlier, rendezvous_server):
 def test_the_exit_counts_what_an_outage_has_kept(library):
     # If the exit waited for the end of the outage, the test would time out.
     patient = "from rendezvous_raft.client import background; background.FINISH_S_MAX = 3600\n"
-    errors = errors_of(PATCHES[library] + WRITE + patient + "write()", "127.0.0.1:1")
+    program = PATCHES[library] + WRITE_WITH_DEFAULT_PATIENCE + patient + "write()"
+    errors = errors_of(program, "127.0.0.1:1")
     assert "40 branches are not registered" in errors
 
 

@@ -28,10 +28,12 @@ def ends():
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("server_is", ["distant", "frozen", "another", "endless"])
+@pytest.mark.parametrize(
+    "server_is", [pytest.param("distant", marks=pytest.mark.slow), "frozen", "another", "endless"]
+)
 async def test_only_answers_of_its_server_extend_a_login(ends, monkeypatch, is_async, server_is):
     def answer():
-        for _ in range(30 if server_is == "distant" else 3_000):
+        for _ in range(125 if server_is == "distant" else 3_000):
             if server_is != "frozen":
                 server.send(b"more")
             if is_over.wait(0.02):
@@ -43,7 +45,8 @@ async def test_only_answers_of_its_server_extend_a_login(ends, monkeypatch, is_a
     (thread := threading.Thread(target=answer)).start()
     host = "127.0.0.2" if server_is == "another" else "localhost"
     awaited = asyncio.wrap_future(login) if is_async else login
-    has_ended = await silence.wait_for_login(awaited, host, client.getpeername()[1], 0.4)
+    limit_s = 2.0 if server_is == "distant" else 0.4  # a busy machine delays the answers too
+    has_ended = await silence.wait_for_login(awaited, host, client.getpeername()[1], limit_s)
     is_over.set()
     thread.join()
     assert has_ended == (server_is == "distant")

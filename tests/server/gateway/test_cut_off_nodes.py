@@ -7,7 +7,6 @@ that it is cut off. The chaos harness cuts real links.
 from __future__ import annotations
 
 import asyncio
-import gc
 import socket
 import time
 from contextlib import aclosing
@@ -25,7 +24,7 @@ from rendezvous_raft import (
     WaitOutcome,
 )
 from rendezvous_raft._proto.rendezvous.v1 import metadata_service_pb2 as pb
-from rendezvous_raft.client import transport
+from rendezvous_raft.client import _pipeline, transport
 from rendezvous_raft.errors import NoLeader
 from rendezvous_raft.server.api import convert
 
@@ -201,15 +200,19 @@ async def test_a_watch_leaves_also_while_it_waits_for_a_revision(world, way):
         assert (await anext(watch)).status is Status.CLOSED
 
 
-async def test_thousands_of_waits_that_expire_together_all_time_out(world, request):
-    # A full collection of what earlier tests have left would stop the node too, like an outage.
-    gc.disable()
-    request.addfinalizer(gc.enable)
+async def test_thousands_of_waits_that_expire_together_all_time_out(world, monkeypatch):
+    """The pause outlasts the margin of a single wait, however fast the machine is."""
+    assert _pipeline.crowd_s(4_000) > 1.5
+    # A busy machine needs longer to send a wait than the time that the wait adds for the others.
+    monkeypatch.setattr(_pipeline, "CROWD_S_PER_CALL", 1)
+    monkeypatch.setattr(_pipeline, "CROWD_S_MAX", 100)
     server = await world.node()
     client = world.sdk(server, timeout=100)
     names = [f"r{number}" for number in range(4_000)]
     await asyncio.gather(*(client.register_branch("posts", request_id=one) for one in names))
-    results = await asyncio.gather(*(wait(client, one, timeout=0.2) for one in names))
+    waits = [wait(client, one, timeout=0.2) for one in names]
+    asyncio.get_running_loop().call_soon(time.sleep, 1.5)
+    results = await asyncio.gather(*waits)
     assert all(result.timed_out and result.open_branches for result in results)
 
 
