@@ -37,6 +37,7 @@ pytest_plugins = [
     "support.late_registrations",
     "support.parts",
     "support.released",
+    "support.shared_compilation",
 ]
 
 OF_THE_TESTS = {"RENDEZVOUS_REQUIRE_SERVERS", "RENDEZVOUS_CRASH_POINTS"}

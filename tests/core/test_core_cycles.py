@@ -21,7 +21,6 @@ def _looks_at_what_is_made_here() -> Iterator[None]:
     gc.disable()
     gc.freeze()
     yield
-    gc.unfreeze()
     gc.enable()
 
 

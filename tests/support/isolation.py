@@ -46,6 +46,10 @@ def _the_test_leaves_nothing() -> Iterator[None]:
 def _the_module_leaves_nothing() -> Iterator[None]:
     with restored():
         yield
+    # Some code unfreezes the heap, and each test adds to it. A full collection of all that would
+    # stop the nodes of a later test for so long that their clients take it for an outage.
+    gc.collect()
+    gc.freeze()
 
 
 @contextmanager
