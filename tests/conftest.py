@@ -106,7 +106,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.fixturenames.insert(0, "_no_task_is_left")
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if session.config.option.part == "quick":
+        gc.set_threshold(20_000)  # Most objects of a short test then end before any collection.
     gc.enable()
     gc.collect()
     gc.freeze()  # Otherwise every full collection visits thousands of tests and their modules.
