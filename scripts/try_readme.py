@@ -80,7 +80,8 @@ class StepFailed(Exception):
 
 def examples_of(readme: str) -> list[Example]:
     """Returns the examples in the code blocks, and in table cells that contain only code."""
-    examples, installation = [], []
+    examples: list[Example] = []
+    installation: list[str] = []
     commands = re.findall(r"(?m)\| `([^`]+)` \|$", readme)
     for language, block in re.findall(r"(?ms)^```(\w*)\n(.*?)^```", readme):
         lines = [kept for line in block.splitlines() if (kept := re.sub(r"(^| +)#.*", "", line))]
