@@ -18,13 +18,14 @@ from rendezvous_raft.propagation.calls import IncomingCall
 
 ids = st.text("abc-", min_size=1, max_size=9)
 id_lists = st.lists(ids, max_size=6).map(tuple)
+services = st.lists(ids, max_size=6, unique=True).map(tuple)
 markers = st.dictionaries(ids, st.sampled_from(["", "p.1", "ä;"])).map(
     lambda one: tuple(one.items())
 )
 
 
 @given(
-    st.builds(Lineage, markers, id_lists, markers, id_lists, st.none() | id_lists),
+    st.builds(Lineage, markers, services, markers, id_lists, st.none() | id_lists),
     st.integers(7, 200),
 )
 def test_a_text_fits_keeps_the_newest_markers_and_admits_a_cut(lineage, room):
