@@ -79,7 +79,7 @@ def pytest_configure(config: pytest.Config) -> None:
     pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
     if hasattr(config, "workerinput"):
         os.environ.pop("PYTHONHASHSEED", None)  # nodes must agree although their sets differ
-        return  # the controller has decided
+        option.seed = config.workerinput["seed"]
     ordering = getattr(option, "randomly_seed", "default")
     if option.seed is None:
         option.seed = ordering if isinstance(ordering, int) else DEFAULT_SEED
@@ -89,6 +89,12 @@ def pytest_configure(config: pytest.Config) -> None:
         option.randomly_seed = option.seed
     if option.hypothesis_seed is None:
         option.hypothesis_seed = str(option.seed)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node) -> None:
+    # A worker parses the command line again, and inherits no option that the controller has set.
+    node.workerinput["seed"] = node.config.option.seed
 
 
 def pytest_report_header(config: pytest.Config) -> str:

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
+import hypothesis
 import pytest
 from support.isolation import restored
 
@@ -93,14 +94,19 @@ def test_the_quick_part_cannot_import_what_another_command_has_installed(request
         assert list(filter(find_spec, ("matplotlib", "django", "boto3"))) == []
 
 
+def test_all_plugins_have_the_seed_of_the_run(request) -> None:
+    option = request.config.option
+    assert isinstance(option.seed, int)
+    assert hypothesis.core.global_force_seed == int(option.hypothesis_seed)
+    print("used:", option.seed, option.hypothesis_seed)  # noqa: T201 - the next test reads it
+
+
 @pytest.mark.slow
-def test_the_seed_is_that_of_ci_unless_the_caller_asks_for_another() -> None:
+@pytest.mark.parametrize("flags", [[], ["--seed=random"]])
+def test_workers_use_the_seed_of_ci_unless_the_caller_asks_for_another(flags: list[str]) -> None:
     root = Path(__file__).parents[3]
-
-    def seed_with(*flags: str) -> str:
-        command = [sys.executable, "-m", "pytest", "--collect-only", __file__, *flags]
-        return re.search(r"seed: (\d+)", subprocess.check_output(command, cwd=root, text=True))[1]
-
-    (of_ci,) = re.findall(r"--seed=(\d+)", (root / ".ci" / "run").read_text())
-    assert seed_with() == of_ci != seed_with("--seed", "random")
-    assert seed_with("--seed", "0") == "0"
+    command = [sys.executable, "-m", "pytest", "-n1", "-rP", __file__, "-k", "all_plugins", *flags]
+    output = subprocess.check_output(command, cwd=root, text=True)
+    (printed,) = re.findall(r"seed: (\d+)", output)
+    assert f"used: {printed} {printed}\n" in output
+    assert (f"--seed={printed}\n" in (root / ".ci" / "run").read_text()) == (not flags)
