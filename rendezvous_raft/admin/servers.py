@@ -121,4 +121,20 @@ def _respelled(kind: str, rest: str) -> str:
         rest = f"{login}/{database}?{name}={quote(unquote(path or host))}&{query}".removesuffix("&")
     # pg8000 names the file of the socket, and libpq names its directory.
     rest = re.sub(r"(?i)([?&](?:unix_sock|host)=[^&]+)(?:/|%2F)\.s\.PGSQL\.", r"\1&port=", rest)
-    return re.sub(r"(?<=[?&])(unix_sock|socket)=", f"{name}=", rest)
+    rest = re.sub(r"(?<=[?&])(unix_sock|socket)=", f"{name}=", rest)
+    return _with_host_lists(rest) if kind == "postgres" else rest
+
+
+def _with_host_lists(rest: str) -> str:
+    """Turns SQLAlchemy's `host=a:1&host=b:2` into libpq's `host=a,b&port=1,2`."""
+    start, _, query = rest.partition("?")
+    given = [value for name, value in parse_qsl(query) if name == "host"]
+    found = [re.fullmatch(r"([\w.-]+):(\d+)", one) for one in given]
+    if len(given) < 2 and not any(found):
+        return rest
+    if "port" in dict(parse_qsl(query)):
+        raise ValueError("write either host=A:PORT&host=B:PORT or host=A,B&port=PORT,PORT")
+    hosts = (quote(one[1] if one else text) for one, text in zip(found, given, strict=True))
+    ports = (one[2] if one else str(DEFAULT_PORTS["postgres"]) for one in found)
+    others = "".join(f"&{one}" for one in query.split("&") if not one.startswith("host="))
+    return f"{start}?host={','.join(hosts)}&port={','.join(ports)}{others}"
