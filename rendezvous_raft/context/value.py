@@ -223,7 +223,8 @@ class RendezvousContext(_Snapshot):
 
         Args:
             headers: A mapping, pairs, or an object with `items()`, such as the headers of
-                `http.server`, `urllib` or `wsgiref`. The case of the names does not matter.
+                `http.server`, `urllib` or `wsgiref`, or a WSGI environment. The case of the names
+                does not matter.
             on_dropped: See `decode`. The reason is `shape` if `headers` is none of the above.
         """
         try:
@@ -258,10 +259,10 @@ def _context_texts(headers: Headers) -> list[object]:
     texts: list[object] = []
     for name, value in header_pairs(headers):
         lower_name = _text(name).lower()
-        if lower_name in {CONTEXT_HEADER, CONTEXT_HEADER_JMS}:
+        if lower_name in {CONTEXT_HEADER, CONTEXT_HEADER_JMS, "http_rendezvous_context"}:
             # `http.client` keeps the optional white space around a value.
             texts.append(value.strip(" \t\r\n") if isinstance(value, str) else value)
-        elif lower_name == "baggage":
+        elif lower_name in {"baggage", "http_baggage"}:
             from rendezvous_raft.context import baggage as w3c  # noqa: PLC0415 - rarely needed
 
             member = w3c.find(_text(value)) or member

@@ -86,3 +86,9 @@ def test_what_is_no_headers_is_reported_and_raises_nothing(read, wrong):
 
 def test_none_has_no_context(read):
     assert read(None) == (set(), [])
+
+
+def test_a_wsgi_environment_gives_its_context():
+    sent = RendezvousContext("post-1")
+    environ = {"wsgi.version": (1, 0), "HTTP_RENDEZVOUS_CONTEXT": sent.encode()}
+    assert RendezvousContext.from_headers(environ) == sent
