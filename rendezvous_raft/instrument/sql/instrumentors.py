@@ -65,7 +65,6 @@ class SqlInstrumentor(OrderedInstrumentor):
         self._additions: list[Callable[[], None]] = []
         self.pooled: set[str] = set()
         """Each `Address.server` that has turned out to be a pooler or a proxy."""
-        """For each key of `routes` that has failed, when reads may try it again."""
         self.routes: dict[tuple[Address, Address], Route] = {}
         """For moved reads, by their replica and the other server."""
         self.primaries = Primaries(_factories)
