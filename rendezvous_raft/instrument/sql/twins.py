@@ -47,7 +47,8 @@ class Twins:
         self._is_sweeping = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._rooms: dict[tuple[Address, Hashable], Room] = {}
-        self._refusals: WeakKeyDictionary[Room, Backoff] = WeakKeyDictionary()
+        self._refusals: WeakKeyDictionary[Room, dict[bool, Backoff]] = WeakKeyDictionary()
+        """By `_has_others`: a server without room for a further connection may admit a first."""
         self._vacated_until_s: dict[str, float] = {}
         """By `Address.place`: until when the places that we have freed are for the application."""
 
@@ -95,7 +96,8 @@ class Twins:
             idle = (one for one in there if one.is_idle and (one.room, one.kind) == (room, kind))
             best, choice, replaced = min(idle, key=rank, default=None), policy.Choice.WAIT, None
             if best is None or (is_reserved(best) and policy.is_roomy(room, now_s)):
-                new, refusals = Twin(address, loop, kind=kind, room=room), self._refusals.get(room)
+                new = Twin(address, loop, kind=kind, room=room)
+                refusals = self._refusals.get(room, {}).get(self._has_others(new))
                 is_paused = self._is_vacated(address.place) or bool(refusals and refusals.is_active)
                 choice, replaced = policy.choose(
                     new, there, now_s=now_s, waited_s=waited_s, is_paused=is_paused
@@ -145,11 +147,11 @@ class Twins:
     def do_without(self, refused: Twin, *, is_full: bool) -> bool:
         """Notes a failed login. Returns whether reads can share other twins of its kind."""
         with self._lock:
-            key = refused.room, refused.kind
-            has_others = any((one.room, one.kind) == key and one.is_admitted for one in self._all)
-            if has_others or is_full:
-                refusals = self._refusals.setdefault(refused.room, Backoff())
-                refusals.note_failure(clock.monotonic() - refused.created_s)
+            if (has_others := self._has_others(refused)) or is_full:
+                refusals = self._refusals.setdefault(refused.room, {})
+                # Without a connection, reads can be stale during the pause, so it begins short.
+                cost_s = clock.monotonic() - refused.created_s if has_others else 0.0
+                refusals.setdefault(has_others, Backoff()).note_failure(cost_s)
         return has_others
 
     def give_way(self, places: Callable[[], Collection[str]]) -> None:
@@ -200,6 +202,10 @@ class Twins:
 
     def _at(self, places: Collection[str]) -> list[Twin]:
         return [one for one in self._all.copy() if one.address.place in places]
+
+    def _has_others(self, new: Twin) -> bool:
+        key = new.room, new.kind
+        return any((one.room, one.kind) == key and one.is_admitted for one in self._all)
 
     def _is_vacated(self, place: str) -> bool:
         return clock.monotonic() < self._vacated_until_s.get(place, -math.inf)

@@ -10,6 +10,8 @@ from support.waiting import until_sync
 from rendezvous_raft.instrument.arrivals import new_request
 from rendezvous_raft.instrument.sql import pool_policy, twins
 from rendezvous_raft.instrument.sql.link import Address, Status
+from rendezvous_raft.instrument.sql.room import NoRoom
+from rendezvous_raft.tracking import backoff
 
 PRIMARY = Address("db", 5432, "shop", "")
 
@@ -48,3 +50,21 @@ def test_a_twin_waits_for_its_request_only_while_that_runs(pool, has_ended):
     taken = pool.take(PRIMARY, None, is_async=False, state="second", user="another reader")
 
     assert (taken is twin) is has_ended
+
+
+def test_a_refused_second_connection_does_not_delay_the_next_first_one(pool, monkeypatch):
+    def take():
+        return pool.take(PRIMARY, None, is_async=False)
+
+    def refuse(twin):
+        pool.discard(twin)
+        pool.do_without(twin, is_full=True)
+
+    monkeypatch.setattr(backoff, "clock", SimpleNamespace(monotonic=lambda: 0.0))
+    pool.admit(first := take())
+    refuse(take())
+    assert take() is None
+    pool.discard(first)
+    refuse(take())
+    with pytest.raises(NoRoom):
+        take()
