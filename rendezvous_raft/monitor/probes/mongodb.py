@@ -283,7 +283,8 @@ async def _check_is_one_member(place: MemberCollection) -> None:
     except OSError as error:
         raise ProbeError(f"{place.member}: {error}") from error
     finally:
-        await finish_all(one.client.close() for one in samples)
+        # The timeout of the check must not leave these clients open.
+        await asyncio.shield(finish_all(one.client.close() for one in samples))
     if len(names) > 1 or len(addresses) > len({family for family, *_ in addresses}):
         raise ProbeMisconfigured(
             f"{place.member} balances several servers or has several addresses; list each member"

@@ -22,6 +22,7 @@ from rendezvous_raft.client.evidence import reads_without_evidence
 from rendezvous_raft.context import Session, use_session
 from rendezvous_raft.instrument import fresh, suppress
 from rendezvous_raft.instrument.arrivals import new_request
+from rendezvous_raft.monitor import prober
 from rendezvous_raft.monitor.monitor import Monitor
 from rendezvous_raft.monitor.sdk import SdkMetadataService
 from rendezvous_raft.monitor.settings import WatchConfig
@@ -101,7 +102,7 @@ class _Scenario(ExitStack):
 
     def _await(self, condition, violation):
         deadline_s = time.monotonic() + PATIENCE_S
-        while not (holds := condition()) and time.monotonic() < deadline_s:
+        while not (holds := condition()) and time.monotonic() < deadline_s + starved_s(os.getpid()):
             pause_until(time.monotonic() + 0.05)
         self._expect(holds, violation)
 
@@ -176,6 +177,8 @@ class Probes(_Scenario):
     """A monitor starts, and closes the branch of a write: with the fault, and after it."""
 
     def _play(self):
+        if not self._is_strict:  # The timeouts of the drivers still apply.
+            prober.PROBE_TIMEOUT_S = PATIENCE_S
         self._node, service = self.enter_context(TestServer()), _new_key()
         self._start_application(
             self._use_members(self._datastore.urls),

@@ -12,9 +12,11 @@ import multiprocessing
 import os
 import time
 import traceback
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import wait
+from operator import call
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -67,6 +69,12 @@ def sweep(scenario, datastore, directory, *, seed, count=None, only=""):
     first = run_all(points[:count])
     missed = [] if count else [run for run in first if not (run.is_reached or run.violations)]
     return runs + [run for run in first if run not in missed] + run_all(one.point for one in missed)
+
+
+def side_by_side(sweeps):
+    """Returns the runs of several calls of `sweep`, which share the imports of this process."""
+    with ProcessPoolExecutor(len(sweeps), multiprocessing.get_context("fork")) as pool:
+        return [run for runs in pool.map(call, sweeps) for run in runs]
 
 
 def _import_drivers(datastore):

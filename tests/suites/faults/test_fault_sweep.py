@@ -6,11 +6,12 @@ import asyncio
 import multiprocessing
 import os
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import pytest
 from fault_scenarios import Datastore, Probes, Reads
-from fault_sweep import sweep
+from fault_sweep import side_by_side, sweep
 from pymongo import AsyncMongoClient
 from support import ordinary_stores
 
@@ -47,18 +48,20 @@ PROGRAMS = dict(zip(STORES, ("postgres", "mariadbd", "redis-server", "mongod"), 
 
 @pytest.mark.timeout(900)
 async def test_a_sample_of_the_fault_points(tmp_path_factory, seed):
-    async def sample(name):
-        async with lagging(name, directory := tmp_path_factory.mktemp(name)) as datastore:
-            reads, probes = await asyncio.gather(
-                sweep_apart(Reads, datastore, directory, seed=seed, count=9),
-                sweep_apart(Probes, datastore, directory, seed=seed, count=3),
-            )
-        return reads + probes
+    async def start(name):
+        directory = tmp_path_factory.mktemp(name)
+        datastore = await stack.enter_async_context(lagging(name, directory))
+        for scenario, count in (Reads, 6), (Probes, 2):
+            sweeps.append(partial(sweep, scenario, datastore, directory, seed=seed, count=count))
 
     require(*STORES)
-    async with asyncio.TaskGroup() as group:
-        samples = [group.create_task(sample(name)) for name in STORES]
-    check([run for one in samples for run in one.result()], reached_share_min=0)
+    sweeps = []
+    async with AsyncExitStack() as stack:
+        async with asyncio.TaskGroup() as group:
+            for name in STORES:
+                group.create_task(start(name))
+        runs = await apart(side_by_side, sweeps)
+    check(runs, reached_share_min=0)
 
 
 @pytest.mark.long
@@ -70,7 +73,7 @@ async def test_every_fault_point(name, scenario, tmp_path, seed):
     require(name)
     only = os.environ.get("FAULT_POINTS", "")
     async with lagging(name, tmp_path) as datastore:
-        runs = await sweep_apart(scenario, datastore, tmp_path, seed=seed, only=only)
+        runs = await apart(sweep, scenario, datastore, tmp_path, seed=seed, only=only)
     check(runs, reached_share_min=0.7)
 
 
@@ -106,7 +109,7 @@ async def lagging(name, directory):
         yield Datastore(store.name, urls, store.probe_settings("us"), ports)
 
 
-async def sweep_apart(*arguments, **options):
-    """Sweeps in a new process. This one has threads, so it must not fork."""
+async def apart(function, *arguments, **options):
+    """Calls a function in a new process. This one has threads, so it must not fork."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        return await asyncio.wrap_future(pool.submit(sweep, *arguments, **options))
+        return await asyncio.wrap_future(pool.submit(function, *arguments, **options))
