@@ -51,7 +51,7 @@ def hand_over(directory):
         shutil.chown(directory, UNPRIVILEGED)
 
 
-def eventually(condition, what):
+def eventually(condition, what):  # tidy: allow second-until: it waits with `until_sync`
     """Like `until_sync`, for a condition that fails while a server is away."""
 
     def attempt():

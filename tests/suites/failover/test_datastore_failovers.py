@@ -195,3 +195,28 @@ def test_multi_primary_group_replication_is_reported_until_its_reads_wait(proces
     group.run(0, "SET GLOBAL group_replication_consistency = 'BEFORE'")
     (shop := Shop(processes, "sqlalchemy", *urls)).visit("fresh")
     assert (shop.counted, shop.log) == ({}, "")
+
+
+MIGRATION = """
+import pymysql, sys, urllib.parse
+from rendezvous_raft.tracking import checkpoints, starts
+checkpoints.ANSWER_S = starts.PATIENCE_S = 60.0
+port = urllib.parse.urlsplit(sys.argv[1]).port
+connection = pymysql.connect(host="127.0.0.1", port=port, user="app", database="shop")
+run = connection.cursor().execute
+run("ALTER TABLE orders ADD note text")
+for number in range(3):
+    run("INSERT INTO orders (id) VALUES (%s)", [number])
+    print(run("SELECT * FROM orders"), run("SELECT * FROM orders FOR UPDATE"))
+    connection.commit()
+"""
+
+
+def test_a_migration_on_galera_works_and_its_unprotected_reads_are_counted(processes):
+    """After a write, the snapshot may be fixed, and may lack the commits of another node."""
+    url = GaleraGroup(processes).urls[0]
+    init(url)
+    run = sys.executable, "-m", "rendezvous_raft", "run", sys.executable, "-c", MIGRATION, url
+    done = subprocess.run(run, capture_output=True, text=True, check=False)
+    assert done.stdout == "1 1\n2 2\n3 3\n"
+    assert "no_request=6." in done.stderr
