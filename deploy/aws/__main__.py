@@ -9,28 +9,41 @@ from contextlib import contextmanager
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
+from typing import TypeVar
 
 import click
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from deploy.aws import applications, creation, dashboards, groups, machines, removal, shards
+from deploy.aws import (
+    applications,
+    changes,
+    creation,
+    dashboards,
+    groups,
+    machines,
+    removal,
+    shards,
+)
 from deploy.aws.account import (
     ROLE_TAG,
     WHEEL_TAG,
     Account,
     Change,
     NotReady,
-    OtherLayout,
     Refused,
     Step,
     is_missing,
+    missing,
+    unless_gone,
 )
 from deploy.aws.cluster import Machine, Region, UnusableFile, read_cluster, watch_files
 from deploy.aws.cost import credits_cost, has_credits, monthly_cost
 from deploy.aws.credentials import OtherAuthority, check_authority, settle_authorization
+from deploy.aws.layout import OtherLayout
 from deploy.aws.network import firewall, network
 from rendezvous_raft.tls.certificates import CertificateError
 
+T = TypeVar("T")
 PATIENCE_S = 300.0
 """How long to repeat a step that AWS refuses because it has not finished the one before."""
 PAUSE_S = 3.0
@@ -63,22 +76,31 @@ class Progress:
         for step in missing(steps):
             self.take(step.title, step.do)
 
+    def take_all(self, planned: Iterable[Change]) -> None:
+        """Makes some changes."""
+        for title, do in planned:
+            self.take(title, do)
+
     def take(self, title: str, do: Callable[[], object]) -> None:
         """Takes a step. Repeats it while AWS has not finished the one before."""
-        deadline = time.monotonic() + PATIENCE_S
-        reason = ""
-        while True:
-            try:
-                do()
-                break
-            except (NotReady, ClientError) as error:
-                if not may_pass(error) or time.monotonic() > deadline:
-                    raise
-                if reason != (reason := str(error)):
-                    click.echo(f"  waiting: {title}: {reason}", err=True)
-                time.sleep(PAUSE_S)
+        patiently(title, do)
         self.steps += 1
         click.echo(f"  {title}")
+
+
+def patiently(title: str, do: Callable[[], T]) -> T:
+    """Returns the result of a call. Repeats it while AWS or the cluster only needs time."""
+    deadline = time.monotonic() + PATIENCE_S
+    reason = ""
+    while True:
+        try:
+            return do()
+        except (NotReady, ClientError) as error:
+            if not may_pass(error) or time.monotonic() > deadline:
+                raise
+            if reason != (reason := str(error)):
+                click.echo(f"  waiting: {title}: {reason}", err=True)
+            time.sleep(PAUSE_S)
 
 
 def may_pass(error: NotReady | ClientError) -> bool:
@@ -91,27 +113,16 @@ def may_pass(error: NotReady | ClientError) -> bool:
     return code in UNFINISHED or is_missing(error) or is_new_profile
 
 
-def missing(steps: Iterable[Step]) -> Iterator[Step]:
-    """Yields the steps that are not done, and looks at each only when it is its turn."""
-    for step in steps:
-        try:
-            is_done = step.is_done()
-        except NotReady:
-            is_done = False
-        if not is_done:
-            yield step
-
-
 @contextmanager
-def opened(config: Path, *, changes: bool = True) -> Iterator[tuple[Account, Progress]]:
+def opened(config: Path, *, writes: bool = True) -> Iterator[tuple[Account, Progress]]:
     """Opens the cluster's part of the account. Errors say what was done and what to do next.
 
-    A command that `changes` something only starts if the file is known to fit the cluster.
+    A command that `writes` only starts if the file is known to fit the cluster.
     """
     progress = Progress()
     try:
         account = Account(read_cluster(config))
-        if not account.check_layout() and changes:
+        if not account.load_layout() and writes:
             account.require(*account.cluster.regions)
         shards.discover(account)
         yield account, progress
@@ -151,6 +162,17 @@ def check_file(account: Account, only: Machine | None = None) -> None:
         )
     if not only:
         applications.check(account)
+        for warning in changes.warnings(account):
+            click.echo(f"warning: {warning}", err=True)
+
+
+def check_settled(account: Account) -> None:
+    """Raises `Refused` while the members may differ from those of the file."""
+    if account.layout.is_changing or account.layout != account.stored:
+        raise Refused(
+            "The cluster does not have the regions and members of the file yet, and nothing was "
+            f"changed. Run `{'update' if account.layout.is_changing else 'up'}` first."
+        )
 
 
 def print_cost(account: Account) -> None:
@@ -199,13 +221,19 @@ def main() -> None:
 @main.command()
 @with_config
 def plan(config: Path) -> None:
-    """Prints what `up` would create, and what the cluster costs. Changes nothing."""
+    """Prints the steps that make the cluster match the file, and its cost. Changes nothing."""
     with opened(config) as (account, _):
         check_file(account)
-        titles = [step.title for step in missing(steps(account))]
+        if renewals := list(machines.renewals(account)):
+            click.echo("\n".join(f"  {title}" for title, _ in renewals))
+            click.echo("`update` would renew these certificates, and then show its other steps.")
+            return
+        updates = changes.updates(account)
+        titles = [step.title for step in missing(steps(account))] + [title for title, _ in updates]
         for title in titles:
             click.echo(f"  {title}")
-        click.echo(f"`up` would take {len(titles)} steps." if titles else "Everything exists.")
+        summary = f"`{'update' if updates else 'up'}` would take {len(titles)} steps."
+        click.echo(summary if titles else "Everything exists.")
         print_cost(account)
 
 
@@ -215,31 +243,42 @@ def plan(config: Path) -> None:
 @with_other_wheel
 @click.option("--wait/--no-wait", default=True, help="Wait until the nodes and monitors work.")
 def up(config: Path, *, yes: bool, other_wheel: bool, wait: bool) -> None:
-    """Creates what is missing. Does not change or remove what exists."""
+    """Creates what is missing, and adds new members. Restarts and removes nothing."""
     with opened(config) as (account, progress):
         check_file(account)
         if not other_wheel:
             check_wheel(account, creation.absent(account) + groups.absent(account))
-        if not yes and any(missing(steps(account))):
+        additions = patiently("plan", partial(changes.additions, account, wait=wait))
+        left = changes.left_for_update(account)
+        if not yes and (additions or any(missing(steps(account)))):
             print_cost(account)
             click.confirm("Create what is missing?", abort=True)
         progress.take_missing(steps(account))
+        progress.take_all(additions)
         complete = "Everything exists. Nothing was changed."
         click.echo("Everything was created." if progress.steps else complete)
         if wait:
             for machine in account.cluster.machines:
-                progress.take(f"{machine.name}: healthy", partial(machines.check, account, machine))
+                progress.take(*machines.recovery(account, machine))
             print_next_steps(account)
+        if left:
+            click.echo("\n  ".join(["The cluster differs from the file. Run `update` for:", *left]))
 
 
-def print_next_steps(account: Account) -> None:
-    """Prints how applications and operators use the cluster."""
+def print_endpoints(account: Account) -> None:
+    """Prints the addresses that applications use."""
     cluster = account.cluster
     click.echo("The cluster works. The endpoints for the applications of each region:")
     for region in cluster.regions:
         click.echo(f"  {region.name}: {','.join(cluster.endpoints(region))}")
     for one in cluster.gateways:
         click.echo(f"  {one.region.name}, through gateways: {one.address}:{cluster.grpc_port}")
+
+
+def print_next_steps(account: Account) -> None:
+    """Prints how applications and operators use the cluster."""
+    cluster = account.cluster
+    print_endpoints(account)
     program = shlex.quote(str(creation.ROOT / ".venv/bin/rendezvous"))
     directory = shlex.quote(str(cluster.certificates))
     click.echo("Next, create a certificate for each application:")
@@ -258,7 +297,7 @@ def status(config: Path) -> None:
     Exit status 1 unless every machine says that it works.
     """
     works = True
-    with opened(config, changes=False) as (account, _), ThreadPool(THREADS) as threads:
+    with opened(config, writes=False) as (account, _), ThreadPool(THREADS) as threads:
         for line, is_healthy in threads.imap(partial(state, account), account.cluster.machines):
             works &= is_healthy
             click.echo(line)
@@ -267,6 +306,8 @@ def status(config: Path) -> None:
         ):
             works &= is_healthy
             click.echo(line)
+        if account.layout.is_changing:
+            click.echo("The regions or members of the file have changed. Run `update`.", err=True)
     if not works:
         raise click.exceptions.Exit(1)
 
@@ -299,7 +340,7 @@ def logs(config: Path, names: tuple[str, ...], lines: int) -> None:
     does not answer. The lines of the others are still printed.
     """
     complete = True
-    with opened(config, changes=False) as (account, _), ThreadPool(THREADS) as threads:
+    with opened(config, writes=False) as (account, _), ThreadPool(THREADS) as threads:
         wanted = named(account, names) or account.cluster.machines
         answers = [threads.apply_async(machines.logs, (account, one, lines)) for one in wanted]
         for machine, answer in zip(wanted, answers, strict=True):
@@ -318,27 +359,42 @@ def logs(config: Path, names: tuple[str, ...], lines: int) -> None:
 @with_config
 @with_yes
 def update(config: Path, *, yes: bool) -> None:
-    """Installs the wheel and the settings of the file, on one machine after the other.
+    """Makes a running cluster match the file, one machine after the other.
 
-    Also renews certificates that expire within 90 days. Restarts only machines that are outdated.
-    Removes the machines and connections that the file does not have.
+    Adds and removes regions, members and other machines. Replaces machines of another type or disk
+    size. Installs the wheel and the settings, and renews certificates that expire within 90 days.
     """
     with opened(config) as (account, progress):
         check_file(account)
         machines.check_running(account)
         absent = creation.absent(account)
-        present = tuple(machine for machine in account.cluster.machines if machine not in absent)
-        stored = [(step.title, step.do) for step in missing(creation.contents(account, present))]
-        changes = [
-            *stored,
-            *machines.updates(account),
-            *groups.updates(account),
-            *removal.retirements(account),
-        ]
-        change(progress, changes, yes=yes)
-        names = ", ".join(machine.name for machine in absent)
-        lacking = f"These machines do not exist, and `up` creates them: {names}"
-        click.echo(lacking if absent else "All machines are up to date.")
+        check_losses(account, absent)
+        change(progress, list(machines.renewals(account)), yes=yes)
+        updates = patiently("plan", partial(changes.updates, account))
+        if not yes:
+            confirm([step.title for step in missing(steps(account))] + [t for t, _ in updates])
+        progress.take_missing(steps(account))
+        progress.take_all(updates)
+        progress.take_all(machines.recovery(account, machine) for machine in absent)
+        click.echo("All machines are up to date.")
+        if account.layout.is_changing:
+            print_endpoints(account)
+
+
+def check_losses(account: Account, absent: tuple[Machine, ...]) -> None:
+    """Raises `Refused` if a shard lacks the machines for a quorum. New ones would have no data."""
+    cluster = account.cluster
+    if account.layout.is_changing:
+        return  # absent machines may be new members, so the plan asks the leader
+    for shard in ("", *cluster.slots):
+        voters = [node for node in cluster.members_of(shard) if node.votes]
+        lost = [node.name for node in voters if node in absent]
+        if 2 * len(lost) >= len(voters):
+            raise Refused(
+                f"The cluster {cluster.cluster_id!r} has no quorum without {', '.join(lost)}, and "
+                "nothing was changed. `up` creates these machines. If they had data, first read "
+                '"Recover from a loss" in docs/recovery.md.'
+            )
 
 
 @main.command()
@@ -354,13 +410,18 @@ def rolling_restart(config: Path, *, yes: bool) -> None:
         click.echo("All services were restarted.")
 
 
-def change(progress: Progress, changes: list[Change], *, yes: bool) -> None:
+def change(progress: Progress, planned: list[Change], *, yes: bool) -> None:
     """Makes some changes, after the operator has seen all of them."""
-    if changes and not yes:
-        click.echo("\n".join(f"  {title}" for title, _ in changes))
+    if not yes:
+        confirm([title for title, _ in planned])
+    progress.take_all(planned)
+
+
+def confirm(titles: list[str]) -> None:
+    """Shows some steps, and ends the command unless the operator agrees."""
+    if titles:
+        click.echo("\n".join(f"  {title}" for title in titles))
         click.confirm("Take these steps, one by one?", abort=True)
-    for title, do in changes:
-        progress.take(title, do)
 
 
 @main.command()
@@ -377,23 +438,19 @@ def replace(config: Path, name: str, *, yes: bool, other_wheel: bool) -> None:
     with opened(config) as (account, progress):
         (machine,) = named(account, [name])
         region = machine.region
+        if account.layout != account.stored:  # but a broken machine may block a begun change
+            check_settled(account)
         check_file(account, machine)
         if not other_wheel:
             check_wheel(account, (machine,))
         if not yes:
             click.confirm(f"Terminate {name} and all its data for good?", abort=True)
+        progress.take_missing([creation.bucket(account, region)])
         progress.take_missing(creation.contents(account, (machine,)))
         progress.take_missing([*network(account, region), *firewall(account, region)])
-        progress.take(f"{name}: can be created", partial(creation.check_launch, account, machine))
-        if machine.votes:
-            majority = partial(machines.check_majority, account, machine)
-            progress.take(f"{name}: the cluster works without it", majority)
-        for found in account.existing(region, "instance", name):
-            end = partial(machines.terminate, account, machine, found)
-            progress.take(f"{name}: terminate", end)
-        create = creation.instance(account, machine)
-        progress.take(create.title, create.do)
-        progress.take(f"{name}: healthy", partial(machines.check, account, machine))
+        progress.take_all(machines.renewals(account, without=[machine]))
+        progress.take_all(machines.replacement(account, machine))
+        progress.take(*machines.recovery(account, machine))
 
 
 def check_wheel(account: Account, new: tuple[Machine, ...]) -> None:
@@ -431,13 +488,8 @@ def down(config: Path, *, yes: bool) -> None:
     Changes nothing while something else uses its networks. If a region fails, removes the others.
     """
     with opened(config) as (account, progress):
-        regions = account.cluster.regions
-        found = account.in_each_region(partial(removal.obstacles, account))
-        if obstacles := [name for names in found for name in names]:
-            raise Refused(
-                "Nothing was changed, because AWS cannot delete a network that others use. "
-                "Remove these first:\n  " + "\n  ".join(obstacles)
-            )
+        regions = account.regions
+        removal.check_obstacles(account, regions)
         failures = dict(account.outages)
         for region in failures:
             click.echo(f"{region.aws_region} does not answer, so its part will remain.")
@@ -451,8 +503,9 @@ def down(config: Path, *, yes: bool) -> None:
         remove(account, progress, removal.network, failures)
         for title, do in removal.roles(account) if all_terminated else ():
             progress.take(title, partial(unless_gone, do))
-        if not failures:  # the buckets tell the next run which regions there are
-            remove(account, progress, removal.files, failures)
+        for last in (removal.files, removal.layout):  # they tell the next run about the regions
+            if not failures:
+                remove(account, progress, last, failures)
         if failures:
             left = (f"\n  {one.aws_region}: {failures[one]}" for one in regions if one in failures)
             raise NotReady("Parts of the cluster remain:" + "".join(left))
@@ -477,12 +530,13 @@ def shard(config: Path, action: str, name: str, *, wait: bool) -> None:
             for title, do in shards.removals(account, name):
                 progress.take(title, partial(unless_gone, do))
             return
+        check_settled(account)
         members = shards.place(account, name)
         check_file(account)
         check_wheel(account, members)
         progress.take_missing(shards.steps(account, members))
         for machine in members if wait else ():
-            progress.take(f"{machine.name}: healthy", partial(machines.check, account, machine))
+            progress.take(*machines.recovery(account, machine))
         click.echo(",".join(account.cluster.endpoints(account.cluster.regions[0], name)))
 
 
@@ -493,21 +547,13 @@ def remove(
     failures: dict[Region, str],
 ) -> None:
     """Removes something in each region that has not failed. Adds those that do to `failures`."""
-    for region in account.cluster.regions:
+    # Those that the file lacks come first, while the others' layout still names them.
+    for region in (*account.leaving, *account.cluster.regions):
         try:
             for title, do in () if region in failures else removals(account, region):
                 progress.take(title, partial(unless_gone, do))
         except (BotoCoreError, ClientError) as error:
             failures[region] = str(error)
-
-
-def unless_gone(do: Callable[[], object]) -> None:
-    """Removes something that may have disappeared by itself."""
-    try:
-        do()
-    except ClientError as error:
-        if not is_missing(error):
-            raise
 
 
 @main.command()

@@ -1,16 +1,17 @@
 """Finds what a cluster has in an AWS account.
 
 Every resource of a cluster has the tags `rendezvous-cluster` (its id), `rendezvous-part` (such as
-`eu`, `eu-1` or `eu-us`) and `Name`. Nothing else remembers what exists: no file, and no other
-service. Resources that AWS finds by name also have the cluster's id in their name or path.
+`eu`, `eu-1` or `eu-us`) and `Name`. Resources that AWS finds by name also have the cluster's id in
+their name or path. No local file remembers what exists.
 
-Each region has a bucket, which is created first and removed last. So the tags of a bucket also say
-which regions the cluster has.
+Each region has a parameter with the cluster's layout (`layout.py`), which is created first and
+removed last. Releases up to 0.7.0 kept the layout in a tag of each region's bucket.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from threading import Lock
@@ -22,6 +23,7 @@ from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
 from botocore.exceptions import ConnectionError as NoConnection
 
 from deploy.aws.cluster import Cluster, Region
+from deploy.aws.layout import Layout, OtherLayout
 
 KINDS = {
     "vpc": ("describe_vpcs", "Vpcs", "VpcId"),
@@ -37,7 +39,8 @@ KINDS = {
     "launch-template": ("describe_launch_templates", "LaunchTemplates", "LaunchTemplateId"),
 }
 """For each kind of resource: the call that lists them, its result, and the field with the id."""
-LAYOUT_TAG = "rendezvous-layout"
+LAYOUT_TAG, LAYOUT_MOVED = "rendezvous-layout", "in Parameter Store since release 0.8.0"
+"""With this value, older scripts refuse the cluster. They would terminate its new members."""
 ROLE_TAG = "rendezvous-role"
 """Tells Prometheus whether a machine runs a `node`, a `monitor` or a `gateway`."""
 SHARD_TAG, SLOT_TAG = "rendezvous-shard", "rendezvous-slot"
@@ -62,10 +65,6 @@ class Refused(Exception):
     """A change is not safe now, or a machine could not make it."""
 
 
-class OtherLayout(Exception):
-    """The cluster exists, but with other regions, networks or numbers of nodes."""
-
-
 @dataclass(frozen=True, slots=True)
 class Step:
     """One change, and how to find out whether it is necessary."""
@@ -77,6 +76,17 @@ class Step:
 
 Change = tuple[str, Callable[[], object]]
 """What happens, and the call that does it."""
+
+
+def missing(steps: Iterable[Step]) -> Iterator[Step]:
+    """Yields the steps that are not done, and looks at each only when it is its turn."""
+    for step in steps:
+        try:
+            is_done = step.is_done()
+        except NotReady:
+            is_done = False
+        if not is_done:
+            yield step
 
 
 class Account:
@@ -92,6 +102,33 @@ class Account:
         self._creating = Lock()
         self._account_id = ""
         self._existing: dict[tuple[Region, str], list[dict[str, Any]]] = {}
+        self.layout_tag = LAYOUT_MOVED
+        """The value of `LAYOUT_TAG` that the buckets should have."""
+        self._adopt(Layout())
+
+    def _adopt(self, stored: Layout) -> None:
+        self.stored = stored
+        """The layout that AWS had when the command began."""
+        self.layout = stored.towards(self.cluster)
+        """The layout that covers both the existing cluster and the file."""
+        self.leaving = stored.leaving(self.cluster)
+        """The regions that exist, but are not in the file."""
+        for region in self.cluster.regions:
+            if placed := self.layout.find(region.name):
+                region.place(placed.number, is_zoned=placed.is_zoned)
+
+    @property
+    def regions(self) -> tuple[Region, ...]:
+        """All regions in which the cluster may have resources."""
+        return self.cluster.regions + self.leaving
+
+    def connected_regions(self) -> list[Region]:
+        """Returns the regions that must reach each other, the oldest first.
+
+        A region that leaves is among them while it has machines, because it may have the leader.
+        """
+        running = self.in_each_region(lambda r: self.existing(r, "instance") and r, self.leaving)
+        return sorted((*self.cluster.regions, *filter(None, running)), key=lambda r: r.number)
 
     def _client(self, service: str, aws_region: str) -> Any:
         with self._creating:  # threads can share a client, but not a session
@@ -101,9 +138,14 @@ class Account:
         """Returns the client of a service in a region of the cluster."""
         return self.client_in(service, region.aws_region)
 
-    def in_each_region(self, ask: Callable[[Region], Any]) -> Iterator[Any]:
-        """Yields the answers of the regions that work, and adds the others to `outages`."""
-        for region in self.cluster.regions:
+    def in_each_region(
+        self, ask: Callable[[Region], Any], regions: Iterable[Region] | None = None
+    ) -> Iterator[Any]:
+        """Yields the answers of the regions that work, and adds the others to `outages`.
+
+        By default, it asks the regions of the file.
+        """
+        for region in self.cluster.regions if regions is None else regions:
             if region not in self.outages:
                 try:
                     yield ask(region)
@@ -137,9 +179,8 @@ class Account:
         Names are unique among all accounts, and a stranger can guess and take this one. So every
         call also names the owner.
         """
-        position = self.cluster.regions.index(region)
         name = f"rendezvous-{self.cluster.cluster_id}-{self.account_id}"
-        name += f"-{position + 1}" if position else ""
+        name += f"-{region.number}" if region.number > 1 else ""
         return {"Bucket": name, "ExpectedBucketOwner": self.account_id}
 
     def bucket_tags(self, region: Region) -> dict[str, str]:
@@ -202,6 +243,10 @@ class Account:
         """Makes `existing` ask again."""
         self._existing.pop((region, kind), None)
 
+    def forget_all(self) -> None:
+        """Makes `existing` ask again for every region and kind."""
+        self._existing.clear()
+
     def tagged(self, region: Region, kind: str) -> Iterator[dict[str, Any]]:
         """Yields the resources of a kind as in `existing`, and also those that are disappearing."""
         call, result, id_field = KINDS[kind]
@@ -215,26 +260,51 @@ class Account:
             part = tags.get("rendezvous-part", resource[id_field])
             yield {**resource, "id": resource[id_field], "part": part, "tags": tags}
 
-    def check_layout(self) -> bool:
-        """Makes sure that the file describes the cluster that exists, if one does.
+    @property
+    def layout_parameter(self) -> str:
+        """The name of the parameter with the layout."""
+        return f"{self.path}layout"
+
+    def layout_in(self, region: Region) -> Layout | None:
+        """Returns a region's copy of the layout, if it has one."""
+        found = exists(self.client("ssm", region).get_parameter, Name=self.layout_parameter)
+        return Layout.model_validate_json(found["Parameter"]["Value"]) if found else None
+
+    def load_layout(self) -> bool:
+        """Reads the layout of the cluster, if one exists, and checks that the file fits it.
 
         Returns:
             False if that is unknown, because only a region that is down could tell.
 
         Raises:
-            OtherLayout: It describes another one.
+            OtherLayout: The file changes something that is fixed.
         """
-        layouts = (tags.get(LAYOUT_TAG) for tags in self.in_each_region(self.bucket_tags))
-        if (layout := next(filter(None, layouts), None)) is None:
-            return not self.outages
-        if layout != self.cluster.layout:
-            raise OtherLayout(
-                f"the cluster {self.cluster.cluster_id!r} exists with another layout, "
-                f"and nothing was changed.\n  it has:        {layout}\n"
-                f"  the file says: {self.cluster.layout}\n"
-                "Restore the regions in the file, or choose another cluster_id."
-            )
+        if copies := list(filter(None, self.in_each_region(self.layout_in))):
+            # An interrupted command may have left a newer copy in a region that the file lacks.
+            others = max(copies, key=lambda one: one.version).leaving(self.cluster)
+            copies += filter(None, self.in_each_region(self.layout_in, others))
+            self._adopt(max(copies, key=lambda one: one.version))
+        else:
+            tags = (tags.get(LAYOUT_TAG) for tags in self.in_each_region(self.bucket_tags))
+            tag = next(filter(None, tags), None)
+            if tag is None or (tag == LAYOUT_MOVED and self.outages):
+                return not self.outages
+            if tag == LAYOUT_MOVED:
+                raise OtherLayout(
+                    self.cluster,
+                    f"No aws_region of the file has its parameter {self.layout_parameter}. Keep "
+                    "one of its regions in the file, or choose another cluster_id.",
+                )
+            self._adopt(Layout.from_tag(tag))
+            self.layout_tag = LAYOUT_MOVED if self.layout.version else tag
+        if self.layout.is_changing and not self._may_have_nodes():
+            self.layout = self.layout.bootstrapping()
         return True
+
+    def _may_have_nodes(self) -> bool:
+        answers = self.in_each_region(lambda one: self.existing(one, "instance"), self.regions)
+        names = [found["part"] for answer in answers for found in answer]
+        return bool(self.outages) or any(re.fullmatch(r"\w+-\d+", name) for name in names)
 
 
 def listed(ec2: Any, call: str, result: str, wanted: dict[str, str]) -> list[dict[str, Any]]:
@@ -265,6 +335,15 @@ def exists(call: Any, **arguments: Any) -> Any:
         if is_missing(error):
             return None
         raise
+
+
+def unless_gone(do: Callable[[], object]) -> None:
+    """Removes something that may have disappeared by itself."""
+    try:
+        do()
+    except ClientError as error:
+        if not is_missing(error):
+            raise
 
 
 def is_missing(error: ClientError) -> bool:

@@ -69,7 +69,7 @@ def check(account: Account) -> None:
         UnusableFile: Two ranges overlap, or a route to the cluster would divert other traffic.
     """
     cluster = account.cluster
-    taken = {region.network: f"the region {region.name}" for region in cluster.regions}
+    taken = {region.network: f"the region {region.name}" for region in account.regions}
     for vpc in cluster.vpcs:
         for block in ranges(account, vpc):
             for other, owner in taken.items():
@@ -166,10 +166,15 @@ def disconnections(
                 IpPermissions=permission(port, source),
             )
             yield f"{region.aws_region}: end of the rule for {source['CidrIp']} at {port}", revoke
-    kept = {part_of(region, vpc) for vpc in keep}
+    kept = {part_of(region, vpc): vpc for vpc in keep}
     # If somebody has deleted a connection, its routes are still there.
     for found in account.tagged(region, PEERING):
-        if found["part"].startswith(f"{region.name}-vpc-") and found["part"] not in kept:
+        if vpc := kept.get(found["part"]):
+            if vpc.route_tables:
+                yield from route_deletions(
+                    account, vpc.aws_region, vpc.id, found["id"], keep=vpc.route_tables
+                )
+        elif found["part"].startswith(f"{region.name}-vpc-"):
             for side in (found["AccepterVpcInfo"], found["RequesterVpcInfo"]):
                 place = side.get("Region", region.aws_region)
                 yield from route_deletions(account, place, side["VpcId"], found["id"])
@@ -178,11 +183,13 @@ def disconnections(
                 yield f"{region.aws_region}: end of the {PEERING} {found['part']}", delete
 
 
-def route_deletions(account: Account, aws_region: str, vpc: str, target: str) -> Iterator[Change]:
+def route_deletions(
+    account: Account, aws_region: str, vpc: str, target: str, *, keep: tuple[str, ...] = ()
+) -> Iterator[Change]:
     """Yields the deletions of a network's routes that lead to one of our connections."""
     ec2 = account.client_in("ec2", aws_region)
     for table in route_tables(ec2, {"vpc-id": vpc}):
-        for found in table["Routes"]:
+        for found in () if table["RouteTableId"] in keep else table["Routes"]:
             if found.get(TARGET) == target and (block := found.get("DestinationCidrBlock")):
                 name = table["RouteTableId"]
                 delete = partial(

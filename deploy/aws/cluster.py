@@ -26,6 +26,7 @@ from pydantic import (
 from rendezvous_raft.admin.machines import TLS, member_settings, monitor_settings
 from rendezvous_raft.admin.watch_files import WatchFiles
 from rendezvous_raft.monitor.settings import WATCHES_MAX, WatchConfig
+from rendezvous_raft.protocol.membership import MEMBERS_MAX
 from rendezvous_raft.settings import inputs
 from rendezvous_raft.settings.addresses import matching
 from rendezvous_raft.settings.loader import SettingsTable, describe_faults
@@ -37,8 +38,12 @@ FIRST_NODE, FIRST_MONITOR, DASHBOARDS = 10, 20, 25
 """Positions of the first machines in the network of their region. AWS reserves the first four."""
 BALANCER, FIXED = 4, 32
 """The position of the gateways' load balancer, and the first one behind all fixed addresses."""
-LAYOUT_LENGTH_MAX = 256
-"""The layout is stored in a tag, and AWS allows no longer ones."""
+ZONES, ZONED_PREFIX_MAX = 3, 25
+"""The availability zones of a region, and the smallest network that holds their subnets."""
+FIRST_USABLE = 4
+"""AWS keeps the first four addresses of each subnet, and the last one."""
+PER_REGION_MAX = 5
+"""The most voters of a region, and also the most non-voters and monitors."""
 HOOK = "gateway-ready"
 """The lifecycle hook that a new gateway completes."""
 IDENTITY = "machine"
@@ -61,6 +66,15 @@ class UnusableFile(Exception):
 
 
 @dataclass(frozen=True, slots=True)
+class Subnet:
+    """A part of a region's network. Subnets with the same `zone` share an availability zone."""
+
+    part: str
+    block: IPv4Network
+    zone: int
+
+
+@dataclass(frozen=True, slots=True)
 class Machine:
     """One machine of the cluster. It runs a node, a monitor, or Prometheus and Grafana.
 
@@ -74,6 +88,11 @@ class Machine:
     votes: bool = False
     shard: str = ""
     """Empty for the home shard, and for machines without a node."""
+
+    @property
+    def subnet(self) -> Subnet:
+        """The subnet that has its address."""
+        return next(one for one in self.region.subnets if self.address in one.block)
 
     @property
     def unit(self) -> str:
@@ -97,19 +116,21 @@ class Region(SettingsTable):
     name: Name
     aws_region: AwsRegion
     network: IPv4Network
-    nodes: Annotated[int, Field(ge=0, le=5)] = 1
+    nodes: Annotated[int, Field(ge=0, le=PER_REGION_MAX)] = 1
     """Nodes that vote."""
-    non_voters: Annotated[int, Field(ge=0, le=5)] = 0
+    non_voters: Annotated[int, Field(ge=0, le=PER_REGION_MAX)] = 0
     """Further nodes, which serve clients but never vote or lead."""
     watches: Path | None = None
     """A file with the `[[watch]]` entries of the region's monitors. None: there are no monitors."""
-    monitors: Annotated[int, Field(ge=1, le=5)] = 2
+    monitors: Annotated[int, Field(ge=1, le=PER_REGION_MAX)] = 2
     kms_keys: tuple[
         Annotated[str, matching(r"arn:aws:kms:[a-z0-9-]+:\d{12}:key/[\w-]+", "the ARN of a key")],
         ...,
     ] = ()
     """Keys that encrypt the buckets and tables of the watches. Monitors may decrypt with them."""
     gateways: Gateways | None = None
+    _number: int = PrivateAttr(default=1)
+    _is_zoned: bool = PrivateAttr(default=False)
 
     @model_validator(mode="after")
     def _has_room(self) -> Self:
@@ -121,6 +142,57 @@ class Region(SettingsTable):
         if self.gateways and not self.gateways.min <= self.gateways.max <= room:
             raise ValueError(f"gateways: max must be from min to {room}, what the network holds")
         return self
+
+    def place(self, number: int, *, is_zoned: bool) -> None:
+        """Sets what was decided when the region was created. The cluster's layout stores it."""
+        self._number, self._is_zoned = number, is_zoned
+
+    @property
+    def number(self) -> int:
+        """The region's place in the order of creation, from 1. The file's order does not count."""
+        return self._number
+
+    @property
+    def is_zoned(self) -> bool:
+        """Whether the members take turns between availability zones."""
+        return self._is_zoned
+
+    @property
+    def subnets(self) -> tuple[Subnet, ...]:
+        """The main subnet, and in a zoned region one subnet of nodes for each zone.
+
+        In 10.0.1.0/24, the main subnet is .0/25. It has everything of the first zone, apart from
+        further shards, which are in .128/26. The nodes of the other zones have .192/27 and .224/27.
+        """
+        if not self.is_zoned:
+            return (Subnet(self.name, self.network, 0),)
+        main, upper = self.network.subnets()
+        first, rest = upper.subnets()
+        blocks = enumerate((first, *rest.subnets()))
+        zones = (Subnet(f"{self.name}-zone-{1 + zone}", block, zone) for zone, block in blocks)
+        return (Subnet(self.name, main, 0), *zones)
+
+    def member_address(self, index: int) -> IPv4Address:
+        """Returns the address of a member of the home shard, however many members there are."""
+        rank, zone = divmod(index, ZONES)
+        if self.is_zoned and zone:
+            return self.subnets[1 + zone].block[FIRST_USABLE + rank]
+        return self.network[FIRST_NODE + index]
+
+    def shard_addresses(self, index: int) -> range:
+        """Returns the addresses of a member in the further shards, as numbers, one per slot."""
+        count = self.nodes + self.non_voters
+        if not self.is_zoned:
+            return range(int(self.shard_block[0]) + index, int(self.shard_block[-1]), count)
+        rank, zone = divmod(index, ZONES)
+        block, in_zone = self.subnets[1 + zone].block, len(range(zone, count, ZONES))
+        first = FIRST_USABLE + rank + (in_zone if zone else 0)  # behind the home shard
+        return range(int(block[0]) + first, int(block[-1]), in_zone)
+
+    @property
+    def slots_max(self) -> int:
+        """How many further shards the network holds."""
+        return min(len(self.shard_addresses(index)) for index in range(len(self.members)))
 
     @property
     def shard_block(self) -> IPv4Network:
@@ -136,9 +208,7 @@ class Region(SettingsTable):
     def members(self) -> tuple[Machine, ...]:
         """The machines with a node."""
         return tuple(
-            Machine(
-                f"{self.name}-{1 + i}", "node", self, self.network[FIRST_NODE + i], i < self.nodes
-            )
+            Machine(f"{self.name}-{1 + i}", "node", self, self.member_address(i), i < self.nodes)
             for i in range(self.nodes + self.non_voters)
         )
 
@@ -206,7 +276,7 @@ class Cluster(SettingsTable):
 
     @model_validator(mode="after")
     def _regions_fit_together(self) -> Self:
-        for one, other in self.pairs:
+        for one, other in combinations(self.regions, 2):
             if one.name == other.name or one.aws_region == other.aws_region:
                 raise ValueError(f"regions: {other.name} ({other.aws_region}) is there twice")
             if one.network.overlaps(other.network):
@@ -224,14 +294,9 @@ class Cluster(SettingsTable):
             raise ValueError(f"dashboards: no region has the name {self.dashboards.region!r}")
         if self.sharded and any(one.shard_block.num_addresses < FIXED for one in self.regions):
             raise ValueError("sharded: needs networks of /26 or larger")
-        if len(self.layout) > LAYOUT_LENGTH_MAX:
-            raise ValueError("regions: there are too many")
+        if len(self.members) > MEMBERS_MAX:
+            raise ValueError(f"regions: a cluster has at most {MEMBERS_MAX} nodes and non-voters")
         return self
-
-    @property
-    def pairs(self) -> tuple[tuple[Region, Region], ...]:
-        """Every two regions."""
-        return tuple(combinations(self.regions, 2))
 
     @property
     def members(self) -> tuple[Machine, ...]:
@@ -245,8 +310,8 @@ class Cluster(SettingsTable):
 
     @property
     def slots_max(self) -> int:
-        """How many further shards the networks hold. AWS keeps the last address."""
-        return min((one.shard_block.num_addresses - 1) // len(one.members) for one in self.regions)
+        """How many further shards the networks hold."""
+        return min(region.slots_max for region in self.regions)
 
     def members_of(self, shard: str) -> tuple[Machine, ...]:
         """Returns the machines of a shard. Each shard has the layout of the home shard."""
@@ -256,7 +321,7 @@ class Cluster(SettingsTable):
             replace(
                 node,
                 name=f"{shard}-{node.name}",
-                address=region.shard_block[self.slots[shard] * len(region.members) + place],
+                address=IPv4Address(region.shard_addresses(place)[self.slots[shard]]),
                 shard=shard,
             )
             for region in self.regions
@@ -290,19 +355,6 @@ class Cluster(SettingsTable):
         home = tuple(machine for region in self.regions for machine in region.machines)
         shards = tuple(node for shard in self.slots for node in self.members_of(shard))
         return home + shards + dashboards
-
-    @property
-    def layout(self) -> str:
-        """What cannot change while a cluster exists: regions, networks, nodes and ports."""
-        words = [
-            f"{r.name}={r.aws_region}:{r.network}:{r.nodes}"
-            + (f"+{r.non_voters}" if r.non_voters else "")
-            for r in self.regions
-        ]
-        ports = (self.grpc_port, self.http_port, self.raft_port)
-        if ports != (GRPC_PORT, HTTP_PORT, RAFT_PORT):
-            words.append("ports=" + "/".join(map(str, ports)))
-        return " ".join(words)
 
     def endpoints(self, near: Region, shard: str = "") -> list[str]:
         """Returns the addresses for gRPC of a shard's nodes, those of a region first."""

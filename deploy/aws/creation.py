@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -35,13 +36,15 @@ from deploy.aws.account import (
     listed,
 )
 from deploy.aws.cluster import HOOK, IDENTITY, Machine, Region, UnusableFile, watch_files
-from deploy.aws.credentials import read_secret, secret_names, secrets
-from deploy.aws.network import firewall, network, peering, zone
+from deploy.aws.credentials import read_secret, secret_names, secrets, store_parameter
+from deploy.aws.layout import Layout
+from deploy.aws.network import check_zone, firewall, network, peering
 from deploy.aws.permissions import permissions, policy, role_name
 from rendezvous_raft.admin.machines import UNITS, packaged, shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMETER_BYTES_MAX = 8192
+DISK = "/dev/xvda"
 TAG = r"[\w .:/=+@-]"
 IMAGE = "/aws/service/ami-amazon-linux-latest/al2023-ami-kernel-default-{architecture}"
 """The public parameter with the latest image of Amazon Linux 2023."""
@@ -50,16 +53,38 @@ IMAGE = "/aws/service/ami-amazon-linux-latest/al2023-ami-kernel-default-{archite
 def steps(account: Account) -> Iterator[Step]:
     """Yields everything that makes up the cluster."""
     cluster = account.cluster
+    if account.layout.version:  # a cluster of an older release keeps its tag until it changes
+        yield from stored_layout(account, account.layout)
+    regions = account.connected_regions()
+    for region in regions:
+        yield bucket(account, region)
     yield from contents(account, absent(account))  # `update` changes those of the others
-    for region in cluster.regions:
-        yield from network(account, region)
+    for region in regions:
+        if region in cluster.regions:
+            yield from network(account, region)
         yield from firewall(account, region)
-    for one, other in cluster.pairs:
+    for one, other in combinations(regions, 2):
         yield from peering(account, one, other)
     for vpc in cluster.vpcs:
         yield from applications.steps(account, vpc)
     for machine in cluster.machines:
         yield instance(account, machine)
+
+
+def stored_layout(account: Account, layout: Layout) -> Iterator[Step]:
+    """Describes the copies of a layout. The oldest region gets its copy first."""
+    text = layout.model_dump_json()
+
+    def is_stored(region: Region) -> bool:
+        found = account.layout_in(region)
+        return found is not None and found.model_dump_json() == text
+
+    for region in sorted(account.cluster.regions, key=lambda one: one.number):
+        yield Step(
+            f"{region.aws_region}: layout {layout.version}",
+            partial(is_stored, region),
+            partial(store_parameter, account, region, "layout", text, kind="String"),
+        )
 
 
 def absent(account: Account) -> tuple[Machine, ...]:
@@ -71,7 +96,6 @@ def absent(account: Account) -> tuple[Machine, ...]:
 def contents(account: Account, machines: tuple[Machine, ...]) -> Iterator[Step]:
     """Yields the files, certificates and settings that machines install, and their permissions."""
     for region in dict.fromkeys(machine.region for machine in machines):
-        yield bucket(account, region)
         sets = (files_of(account, machine) for machine in machines if machine.region == region)
         for files in {digest(files.values()): files for files in sets}.values():
             yield from stored_files(account, region, files)
@@ -111,8 +135,7 @@ def check_limits(account: Account, machines: tuple[Machine, ...]) -> None:
                 f"the settings of {machine.name} have {size} bytes, but AWS stores at most "
                 f"{PARAMETER_BYTES_MAX}. Shorten {machine.region.watches or 'the list of nodes'}."
             )
-    for region in dict.fromkeys(machine.region for machine in machines):
-        zone(account, region)
+        check_zone(account, machine)
 
 
 def files_of(account: Account, machine: Machine) -> dict[str, bytes]:
@@ -152,13 +175,19 @@ def bucket(account: Account, region: Region) -> Step:
     def create() -> None:
         # In this one region, AWS refuses to be told where the bucket is.
         where = {"CreateBucketConfiguration": {"LocationConstraint": place}}
-        # An interrupted run may have created it without its tags.
-        with suppress(s3.exceptions.BucketAlreadyOwnedByYou):
-            s3.create_bucket(Bucket=name, **({} if place == "us-east-1" else where))
-        tags = account.tags("files", {LAYOUT_TAG: account.cluster.layout})
-        s3.put_bucket_tagging(**account.bucket(region), Tagging={"TagSet": tags})
+        if not (tags := account.bucket_tags(region)):
+            # An interrupted run may have created it without its tags.
+            with suppress(s3.exceptions.BucketAlreadyOwnedByYou):
+                s3.create_bucket(Bucket=name, **({} if place == "us-east-1" else where))
+            tags = {tag["Key"]: tag["Value"] for tag in account.tags("files")}
+        tags[LAYOUT_TAG] = account.layout_tag
+        every = [{"Key": key, "Value": value} for key, value in tags.items()]
+        s3.put_bucket_tagging(**account.bucket(region), Tagging={"TagSet": every})
 
-    return Step(f"{place}: bucket {name}", partial(account.bucket_tags, region), create)
+    def is_done() -> bool:
+        return account.bucket_tags(region).get(LAYOUT_TAG) == account.layout_tag
+
+    return Step(f"{place}: bucket {name}", is_done, create)
 
 
 def stored_files(account: Account, region: Region, files: dict[str, bytes]) -> Iterator[Step]:
@@ -196,7 +225,7 @@ def launch(account: Account, machine: Machine) -> dict[str, Any]:
     }
     interface = {
         "DeviceIndex": 0,
-        "SubnetId": account.id_of(region, "subnet", region.name),
+        "SubnetId": account.id_of(region, "subnet", machine.subnet.part),
         "Groups": [account.id_of(region, "security-group", region.name)],
         "PrivateIpAddress": str(machine.address),
         "DeleteOnTermination": True,
@@ -213,9 +242,9 @@ def launch(account: Account, machine: Machine) -> dict[str, Any]:
         "InstanceType": cluster.instance_type,
         "MinCount": 1,
         "MaxCount": 1,
-        "IamInstanceProfile": {"Name": role_name(account, machine)},
+        "IamInstanceProfile": {"Name": role_name(account, machine.name)},
         "NetworkInterfaces": [interface],
-        "BlockDeviceMappings": [{"DeviceName": "/dev/xvda", "Ebs": disk}],
+        "BlockDeviceMappings": [{"DeviceName": DISK, "Ebs": disk}],
         "MetadataOptions": {"HttpTokens": "required"},
         "UserData": script,
         "TagSpecifications": [
@@ -236,7 +265,7 @@ def check_launch(account: Account, machine: Machine) -> None:
     ec2 = account.client("ec2", region)
     own = {found["id"] for found in account.tagged(region, "instance")}
     wanted = {
-        "subnet-id": account.id_of(region, "subnet", region.name),
+        "subnet-id": account.id_of(region, "subnet", machine.subnet.part),
         "private-ip-address": str(machine.address),
     }
     for found in listed(ec2, "describe_network_interfaces", "NetworkInterfaces", wanted):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from deploy.aws.account import Account, Refused, Step, exists
@@ -28,7 +28,7 @@ def secret_names(account: Account, machine: Machine) -> tuple[str, ...]:
     return () if machine.role == "dashboards" else (*SECRETS, *sorted(watch_files(machine).secret))
 
 
-def secrets(account: Account, machine: Machine) -> Iterator[Step]:
+def secrets(account: Account, machine: Machine, only: Sequence[str] = ()) -> Iterator[Step]:
     """Describes the encrypted parameters with a machine's certificates and settings.
 
     Only this machine can read them. The settings of a monitor may contain passwords of datastores.
@@ -39,19 +39,28 @@ def secrets(account: Account, machine: Machine) -> Iterator[Step]:
         found = exists(ssm.get_parameter, Name=name, WithDecryption=True)
         return bool(found and found["Parameter"]["Value"] == read_secret(account, machine, file))
 
-    def store(name: str, file: str) -> None:
-        value = {"Name": name, "Value": read_secret(account, machine, file)}
-        kind = {"Type": "SecureString", "Tier": "Intelligent-Tiering"}
-        # AWS takes tags only for a new parameter.
-        try:
-            ssm.put_parameter(**value, **kind, Tags=account.tags(machine.name))
-        except ssm.exceptions.ParameterAlreadyExists:
-            ssm.put_parameter(**value, **kind, Overwrite=True)
+    def store(file: str) -> None:
+        value = read_secret(account, machine, file)
+        store_parameter(account, machine.region, f"{machine.name}/{file}", value)
 
-    for file in secret_names(account, machine):
+    for file in only or secret_names(account, machine):
         name = f"{account.path}{machine.name}/{file}"
         title = f"secret {machine.name}/{file}"
-        yield Step(title, partial(is_stored, name, file), partial(store, name, file))
+        yield Step(title, partial(is_stored, name, file), partial(store, file))
+
+
+def store_parameter(
+    account: Account, region: Region, name: str, value: str, *, kind: str = "SecureString"
+) -> None:
+    """Creates or overwrites a parameter below the cluster's path."""
+    ssm = account.client("ssm", region)
+    fields = {"Name": account.path + name, "Value": value, "Type": kind}
+    put = partial(ssm.put_parameter, **fields, Tier="Intelligent-Tiering")
+    # AWS takes tags only for a new parameter.
+    try:
+        put(Tags=account.tags(name.partition("/")[0]))
+    except ssm.exceptions.ParameterAlreadyExists:
+        put(Overwrite=True)
 
 
 def read_secret(account: Account, machine: Machine, file: str) -> str:
@@ -121,6 +130,12 @@ def check_authority(account: Account) -> None:
         )
 
 
+def stored_authorizations(account: Account) -> set[str | None]:
+    """Returns the values of `authorization` in the stored settings of the nodes."""
+    stored = stored_on_nodes(account, "settings.toml").values()
+    return {tomllib.loads(text).get("authorization") for text in stored}
+
+
 def settle_authorization(account: Account) -> None:
     """Gives the cluster its `authorization`: from the file, or else the one that it has on AWS.
 
@@ -130,8 +145,7 @@ def settle_authorization(account: Account) -> None:
         Refused: The cluster's setting is unknown, or the change would lock out its own machines.
     """
     cluster = account.cluster
-    stored = stored_on_nodes(account, "settings.toml").values()
-    found = {tomllib.loads(text).get("authorization") for text in stored}
+    found = stored_authorizations(account)
     if cluster.authorization == "enforce" and None in found:
         raise Refused(
             "The monitors and commands of this cluster have no roles yet, and nothing was changed. "

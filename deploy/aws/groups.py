@@ -115,12 +115,9 @@ class Group:
         wanted = {"resource-id": template["id"], "key": RELEASE_TAG}
         releases = [tag["Value"] for tag in listed(self.ec2, "describe_tags", "Tags", wanted)]
         if releases != [self._release()["Value"]]:
-            active = self._active_refresh()
-            if active and active["Status"] != "Cancelling" and releases == [self._begun()["Value"]]:
-                self._refresh_id = active["InstanceRefreshId"]  # an interrupted run has begun it
-            else:
-                start = partial(self._refresh, template["id"])
-                yield self._title("start of the replacement"), start
+            is_begun = releases == [self._begun()["Value"]]
+            start = partial(self._refresh, template["id"], is_begun=is_begun)
+            yield self._title("start of the replacement"), start
             yield self._title("rolling replacement"), partial(self._await_refresh, template["id"])
 
     def removals(self, template: str) -> Iterator[Change]:
@@ -173,7 +170,8 @@ class Group:
     def _release(self) -> dict[str, str]:
         script = creation.installation(self.account, self.region.gateway)
         tags = creation.release_tags(self.account, self.region.gateway, script)
-        return {"Key": RELEASE_TAG, "Value": tags[RELEASE_TAG]}
+        size = f"{self.account.cluster.instance_type}-{self.account.cluster.disk_gb}"
+        return {"Key": RELEASE_TAG, "Value": f"{tags[RELEASE_TAG]}-{size}"}
 
     def _template(self) -> dict[str, Any]:
         data = creation.launch(self.account, self.region.gateway)
@@ -261,10 +259,13 @@ class Group:
         found = self.scaling.describe_instance_refreshes(**self._own)["InstanceRefreshes"]
         return next((one for one in found if one["Status"] not in REFRESH_ENDS), None)
 
-    def _refresh(self, template: str) -> None:
+    def _refresh(self, template: str, *, is_begun: bool) -> None:
         """Makes AWS replace the gateways, each after its successor is ready."""
         if active := self._active_refresh():
             if active["Status"] != "Cancelling":
+                if is_begun:  # by an interrupted run
+                    self._refresh_id = active["InstanceRefreshId"]
+                    return
                 self.scaling.cancel_instance_refresh(**self._own)
             raise NotReady("AWS is cancelling the replacement of an earlier update")
         self.ec2.create_tags(Resources=[template], Tags=[self._begun()])

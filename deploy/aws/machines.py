@@ -7,18 +7,36 @@ as root. Only one machine at a time is changed, and only while the cluster works
 from __future__ import annotations
 
 import json
+import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from botocore.exceptions import BotoCoreError, ClientError
 
-from deploy.aws import dashboards
-from deploy.aws.account import RELEASE_TAG, Account, Change, NotReady, Refused, exists, is_outage
-from deploy.aws.cluster import Machine
+from deploy.aws import creation, dashboards
+from deploy.aws.account import (
+    RELEASE_TAG,
+    Account,
+    Change,
+    NotReady,
+    Refused,
+    exists,
+    is_outage,
+    missing,
+)
+from deploy.aws.cluster import IDENTITY, Machine
 from deploy.aws.creation import installation, release_tags
+from deploy.aws.credentials import secret_names, secrets
+from deploy.aws.planning import Member
+from rendezvous_raft.admin.machines import TLS, shell_script
+from rendezvous_raft.tls.certificates import CertificateError, parse_certificates
+from rendezvous_raft.types import Standing
 
 DELIVERY_S = 30
 """A command that has not started after this time never runs. AWS allows no shorter one."""
@@ -33,14 +51,37 @@ OUTPUT_BYTES_MAX = 20_000
 HEALTH = """\
 if [ -e /opt/rendezvous ]; then
   . /etc/rendezvous/cli.env
-  rendezvous check health --output json || true
+  { rendezvous cluster status --output json || true; } | python -c '
+import json, sys
+answer = json.loads(sys.stdin.read() or "{}")
+for one in answer.get("members", ()):
+    status = one.pop("status") or {}
+    one["memory_problem"] = status.get("memory_problem")
+    if status and status["leader"] == one["name"]:
+        one["term"] = status["term"]
+        one["standings"] = {each["name"]: each["standing"] for each in status["members"]}
+print(json.dumps(answer))'
 else
   tail -n 1 /var/log/cloud-init-output.log
 fi
 """
+"""Prints what `view_from` reads. The whole status of a large cluster exceeds AWS's output limit."""
+CERTIFICATES = f"cat {TLS}/{IDENTITY}.pem {TLS}/{IDENTITY}-operator.pem 2>/dev/null || true"
 READY = "curl -sS --max-time 10 --fail-with-body {url} 2>&1"
 FAILURES = (BotoCoreError, ClientError, NotReady, Refused)
 """The ways in which a question to a machine can fail."""
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """The members of a shard, as the command line on one of its nodes finds them."""
+
+    asked: Machine
+    has_leader: bool
+    members: dict[str, Member]
+    """The leader's list. Without a leader, the file's list, and any other node as a voter."""
+    memory_problems: dict[str, str]
+    """Such as a full state. These members still vote, so they do not block a repair."""
 
 
 def run(account: Account, machine: Machine, script: str, limit_s: int = QUESTION_S) -> str:
@@ -93,11 +134,28 @@ def run(account: Account, machine: Machine, script: str, limit_s: int = QUESTION
     return output
 
 
-def problem(account: Account, machine: Machine) -> str:
+def operate(account: Account, node: Machine, words: list[str]) -> None:
+    """Runs `rendezvous` with the operator's certificate of a node. The command must be idempotent.
+
+    Raises:
+        NotReady: It has failed, for example during an election.
+    """
+    script = f". /etc/rendezvous/cli.env && rendezvous {shlex.join(words)}"
+    try:
+        run(account, node, script, CHANGE_S)
+    except Refused as error:
+        raise NotReady(str(error)) from error
+
+
+def problem(account: Account, machine: Machine, *, with_memory: bool = True) -> str:
     """Returns why a machine is not known to work. Empty only if it says that it does."""
     try:
         if machine.role == "node":
-            return node_problems(account, machine)[machine.name]
+            view = view_from(account, machine)
+            if machine.name not in view.members:
+                return "it is not a member of the cluster"
+            memory = view.memory_problems.get(machine.name, "") if with_memory else ""
+            return view.members[machine.name].problem or memory
         own = (f"http://{machine.address}:{account.cluster.http_port}/readyz",)
         urls = own if machine.role == "monitor" else dashboards.READY_URLS
         script = " && ".join(READY.format(url=url) for url in urls) + " && echo ' ready' || true"
@@ -107,8 +165,8 @@ def problem(account: Account, machine: Machine) -> str:
     return "" if answer.endswith(" ready\n") else answer.strip()
 
 
-def node_problems(account: Account, asked: Machine) -> dict[str, str]:
-    """Returns for each node why it does not work, as one of them sees it. Empty if it works.
+def view_from(account: Account, asked: Machine) -> View:
+    """Asks a node for the members of its shard, and for their problems.
 
     Raises:
         NotReady, Refused: The machine does not answer.
@@ -117,43 +175,69 @@ def node_problems(account: Account, asked: Machine) -> dict[str, str]:
     if not answer.startswith("{"):
         raise NotReady(f"{asked.name} is not installed yet: {answer.strip()}")
     cluster = account.cluster
-    members = cluster.members_of(asked.shard)
-    names = {f"{node.address}:{cluster.grpc_port}": node.name for node in members}
-    found = dict.fromkeys(names.values(), f"{asked.name} reports nothing about it")
+    nodes = cluster.members_of(asked.shard)
+    names = {f"{node.address}:{cluster.grpc_port}": node.name for node in nodes}
     try:
-        for one in json.loads(answer)["members"]:
-            if one.get("shard") not in {None, asked.shard or "home"}:
-                continue
-            name = one["name"] or names.get(one["grpc_address"], one["grpc_address"])
-            found[name] = "" if one["healthy"] else one["problem"] or "unhealthy"
+        found = {
+            one["name"] or names.get(one["grpc_address"], one["grpc_address"]): one
+            for one in json.loads(answer)["members"]
+            if one.get("shard") in {None, asked.shard or "home"}
+        }
+        problems = {name: one["problem"] or "" for name, one in found.items()}
+        if leaders := [one for one in found.values() if "standings" in one]:
+            newest = max(leaders, key=lambda one: one["term"])
+            standings = {name: Standing(text) for name, text in newest["standings"].items()}
+        else:
+            standings = dict.fromkeys((*names.values(), *found), Standing.VOTER)
+            standings |= {node.name: Standing.NON_VOTER for node in nodes if not node.votes}
     except (ValueError, KeyError, TypeError):
         raise NotReady(f"{asked.name} cannot check the health: {answer.strip()}") from None
-    return found
+    members = {}
+    for name, standing in standings.items():
+        text = problems.get(name, f"{asked.name} reports nothing about it")
+        joining = "it does not vote until it has caught up" if standing is Standing.JOINING else ""
+        members[name] = Member(standing, text or joining)
+    memory = {name: one.get("memory_problem") or "" for name, one in found.items()}
+    return View(asked, bool(leaders), members, memory)
 
 
-def other_voters(account: Account, machine: Machine) -> dict[str, str]:
-    """Returns the problems of all voters but one machine, from the first node that answers.
-
-    A member that is not in the file counts as a voter.
+def leaders_view(account: Account, nodes: Iterable[Machine]) -> View:
+    """Returns the view from the first of some nodes that reaches the leader.
 
     Raises:
-        NotReady: No other node answers.
+        NotReady: None does.
     """
-    members = account.cluster.members_of(machine.shard)
-    ignored = {node.name for node in members if node == machine or not node.votes}
-    others = [node for node in members if node != machine]
     errors = []
-    # Its own region is known to answer.
-    for node in sorted(others, key=lambda node: node.region != machine.region):
+    for node in nodes:
         try:
-            found = node_problems(account, node)
+            view = view_from(account, node)
         except FAILURES as error:
             errors.append(str(error))
-        else:
-            return {name: text for name, text in found.items() if name not in ignored}
-    if errors:
-        raise NotReady("no other node answers: " + "; ".join(errors))
-    return {}
+            continue
+        if view.has_leader:
+            return view
+        errors += (f"{name}: {one.problem}" for name, one in view.members.items() if one.problem)
+    raise NotReady("no node reports a leader: " + "; ".join(dict.fromkeys(errors)))
+
+
+def other_voters(account: Account, machine: Machine) -> dict[str, str] | None:
+    """Returns the problems of all voters but one machine. None if no quorum needs that machine.
+
+    Raises:
+        NotReady: No node reports a leader.
+    """
+    nodes = account.cluster.members_of(machine.shard)
+    is_needed = account.layout.is_changing or (machine.votes and len(nodes) > 1)
+    if machine.role != "node" or not is_needed:
+        return None
+    # Its own region is known to answer. The machine itself may be frozen.
+    nearest = sorted(nodes, key=lambda node: (node == machine, node.region != machine.region))
+    voters = {
+        name: one.problem
+        for name, one in leaders_view(account, nearest).members.items()
+        if one.standing is not Standing.NON_VOTER
+    }
+    return None if voters.pop(machine.name, None) is None else voters
 
 
 def describe(problems: dict[str, str]) -> str:
@@ -167,11 +251,16 @@ def check_majority(account: Account, machine: Machine) -> None:
     Raises:
         NotReady: Without it, no majority of the voters is known to be healthy.
     """
-    if not machine.votes or len(account.cluster.members) == 1:
+    if account.layout.is_changing:
+        # If all other members of the file are new, they would bootstrap a second cluster with it.
+        nodes = account.cluster.members_of(machine.shard)
+        members = leaders_view(account, nodes).members
+        staying = (members.get(node.name) for node in nodes if node != machine)
+        if not any(one and not one.problem for one in staying):
+            raise NotReady(f"without {machine.name}, no healthy member of the file has the data")
+    if (others := other_voters(account, machine)) is None:
         return
-    others = other_voters(account, machine)
-    members = account.cluster.members_of(machine.shard)
-    healthy = sum(not others.get(node.name, "-") for node in members)
+    healthy = sum(not text for text in others.values())
     if 2 * healthy <= len(others) + 1:
         raise NotReady(
             f"without {machine.name}, only {healthy} of {len(others) + 1} voters are healthy, "
@@ -185,8 +274,13 @@ def check(account: Account, machine: Machine) -> None:
     Raises:
         NotReady: It is not known to.
     """
-    if text := problem(account, machine):
+    if text := problem(account, machine, with_memory=False):
         raise NotReady(text if text.startswith(machine.name) else f"{machine.name}: {text}")
+
+
+def recovery(account: Account, machine: Machine) -> Change:
+    """Returns the wait until a machine works."""
+    return f"{machine.name}: healthy", partial(check, account, machine)
 
 
 def check_running(account: Account) -> None:
@@ -211,19 +305,71 @@ def restarts(account: Account) -> Iterator[Change]:
         yield from in_turn(account, machine, "restart", script)
 
 
-def updates(account: Account) -> Iterator[Change]:
-    """Yields the installation of the current files on each machine that has others."""
+def stale(account: Account) -> Iterator[Machine]:
+    """Yields the machines that have other files than the current ones, in regions that answer."""
     for machine in account.cluster.machines:
-        script = installation(account, machine)
-        wanted = release_tags(account, machine, script)
-        for found in account.existing(machine.region, "instance", machine.name):
-            if found["tags"].get(RELEASE_TAG) != wanted[RELEASE_TAG]:
-                once = script.replace("\n", "\nset -- once\n", 1)
-                yield from in_turn(account, machine, "install", once)
-                tags = [{"Key": key, "Value": value} for key, value in wanted.items()]
-                ec2 = account.client("ec2", machine.region)
-                done = partial(ec2.create_tags, Resources=[found["id"]], Tags=tags)
-                yield f"{machine.name}: release {wanted[RELEASE_TAG]}", done
+        if machine.region not in account.outages:
+            for found in account.existing(machine.region, "instance", machine.name)[:1]:
+                wanted = release_tags(account, machine, installation(account, machine))
+                if found["tags"].get(RELEASE_TAG) != wanted[RELEASE_TAG]:
+                    yield machine
+
+
+def updates(account: Account, *, without: Collection[Machine]) -> Iterator[Change]:
+    """Yields the installation of the current files on each machine that has others."""
+    for machine in stale(account):
+        if machine not in without:
+            script = installation(account, machine)
+            wanted = release_tags(account, machine, script)
+            once = script.replace("\n", "\nset -- once\n", 1)
+            yield from in_turn(account, machine, "install", once)
+            tags = [{"Key": key, "Value": value} for key, value in wanted.items()]
+            ids = [account.id_of(machine.region, "instance", machine.name)]
+            ec2 = account.client("ec2", machine.region)
+            done = partial(ec2.create_tags, Resources=ids, Tags=tags)
+            yield f"{machine.name}: release {wanted[RELEASE_TAG]}", done
+
+
+def renewals(account: Account, *, without: Collection[Machine] = ()) -> Iterator[Change]:
+    """Yields the renewal of the nodes' expired certificates.
+
+    Such nodes are unhealthy, so no restart or replacement would pass its check. A renewal needs no
+    check, because a node loads a new certificate while it runs.
+    """
+    program = Path(__file__).with_name("renew.sh").read_text(encoding="utf-8")
+    for node in stale(account):
+        if node.role == "node" and node not in without and _has_expired(account, node):
+            files = [name for name in secret_names(account, node) if name.startswith(IDENTITY)]
+            yield from ((step.title, step.do) for step in missing(secrets(account, node, files)))
+            values = {
+                "region": node.region.aws_region,
+                "parameters": f"{account.path}{node.name}",
+                # Keys come first, so that an interrupted renewal leaves an expired certificate.
+                "secrets": " ".join(sorted(files, key=lambda name: "-key" not in name)),
+            }
+            renew = partial(run, account, node, shell_script([program], values), CHANGE_S)
+            yield f"{node.name}: renew the expired certificate", renew
+
+
+def _has_expired(account: Account, node: Machine) -> bool:
+    try:
+        found = parse_certificates(run(account, node, CERTIFICATES).encode(), Path(TLS))
+    except (*FAILURES, CertificateError):
+        return False  # the health checks report a machine that does not answer
+    return any(one.not_after < datetime.now(UTC) for one in found)
+
+
+def replacement(account: Account, machine: Machine, reason: str = "") -> Iterator[Change]:
+    """Yields the termination of a machine, and its creation with the same name and address."""
+    yield f"{machine.name}: can be created", partial(creation.check_launch, account, machine)
+    if machine.role == "node":
+        majority = partial(check_majority, account, machine)
+        yield f"{machine.name}: the cluster works without it", majority
+    for found in account.existing(machine.region, "instance", machine.name):
+        title = f"{machine.name}: terminate" + (f", to change {reason}" if reason else "")
+        yield title, partial(terminate, account, machine, found)
+    create = creation.instance(account, machine)
+    yield create.title, create.do
 
 
 def terminate(account: Account, machine: Machine, found: dict[str, Any]) -> None:
@@ -238,15 +384,17 @@ def terminate(account: Account, machine: Machine, found: dict[str, Any]) -> None
 
 def in_turn(account: Account, machine: Machine, title: str, script: str) -> Iterator[Change]:
     """Yields a script that restarts a machine's service, between two checks."""
+    is_only_voter = sum(node.votes for node in account.cluster.members) == 1
+    is_checked = account.layout.is_changing or not is_only_voter
 
     def change() -> None:
         # One step, so that each attempt follows a fresh check.
-        if machine.votes and (problems := describe(other_voters(account, machine))):
+        if is_checked and (problems := describe(other_voters(account, machine) or {})):
             raise NotReady(problems)
         run(account, machine, script, CHANGE_S)
 
     yield f"{machine.name}: {title}", change
-    yield f"{machine.name}: healthy", partial(check, account, machine)
+    yield recovery(account, machine)
 
 
 def logs(account: Account, machine: Machine, lines: int) -> str:

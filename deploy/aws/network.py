@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from ipaddress import IPv4Network
 from typing import Any
 
 from deploy.aws.account import Account, NotReady, Step, listed
-from deploy.aws.cluster import Region, UnusableFile
+from deploy.aws.cluster import Machine, Region, Subnet, UnusableFile
 
 EVERYWHERE = "0.0.0.0/0"  # tidy: allow all-interfaces: a route to the internet, no listener
 PEERING = "vpc-peering-connection"
+SHARDS_RULE = "shards"
+"""The description of the rules that admit further shards to the Raft port."""
 RESERVED = ((8, 29), (16, 29), (24, 30))
 """The blocks with the addresses of all machines: the position in the network, and the prefix."""
 
 
 def network(account: Account, region: Region) -> Iterator[Step]:
-    """Describes a private network with one subnet, and a way to the internet for packages."""
+    """Describes a private network with its subnets, and a way to the internet for packages."""
     ec2 = account.client("ec2", region)
     part = region.name
 
@@ -28,17 +30,7 @@ def network(account: Account, region: Region) -> Iterator[Step]:
         return account.id_of(region, "internet-gateway", part)
 
     yield tagged_step(account, region, "vpc", part, lambda: {"CidrBlock": str(region.network)})
-    yield tagged_step(
-        account,
-        region,
-        "subnet",
-        part,
-        lambda: {
-            "CidrBlock": str(region.network),
-            "VpcId": vpc(),
-            "AvailabilityZone": zone(account, region),
-        },
-    )
+    yield from subnets(account, region)
     yield reservation(account, region)
     yield tagged_step(account, region, "internet-gateway", part, dict)
     yield Step(
@@ -49,11 +41,29 @@ def network(account: Account, region: Region) -> Iterator[Step]:
     yield route(account, region, EVERYWHERE, "GatewayId", gateway)
 
 
+def subnets(account: Account, region: Region) -> Iterator[Step]:
+    """Describes the subnets that have machines. They all use the network's main route table."""
+    used = {machine.subnet for machine in account.cluster.machines}
+    planned = [subnet for subnet in region.subnets if subnet in used]
+
+    def arguments(subnet: Subnet) -> dict[str, Any]:
+        for earlier in planned[: planned.index(subnet)]:
+            account.id_of(region, "subnet", earlier.part)  # the choice depends on their zones
+        return {
+            "CidrBlock": str(subnet.block),
+            "VpcId": account.id_of(region, "vpc", region.name),
+            "AvailabilityZone": zone(account, region, subnet),
+        }
+
+    for subnet in planned:
+        yield tagged_step(account, region, "subnet", subnet.part, partial(arguments, subnet))
+
+
 def reservation(account: Account, region: Region) -> Step:
     """Describes that AWS gives the address of a machine to nobody else while it is replaced."""
     ec2 = account.client("ec2", region)
     wanted = {str(IPv4Network((region.network[first], prefix))) for first, prefix in RESERVED}
-    if account.cluster.sharded:
+    if account.cluster.sharded and not region.is_zoned:  # otherwise they have their own subnets
         wanted.add(str(region.shard_block))
 
     def subnet() -> str:
@@ -77,8 +87,31 @@ def reservations(ec2: Any, subnet: str) -> list[dict[str, Any]]:
     return list(found.get("SubnetIpv4CidrReservations", ()))
 
 
-def zone(account: Account, region: Region) -> str:
-    """Returns an availability zone that has the machines. Some zones lack some types."""
+def zone(account: Account, region: Region, subnet: Subnet) -> str:
+    """Returns the availability zone of a subnet. A new zone is the one that is used least."""
+    taken = {
+        one.zone: str(found["AvailabilityZone"])
+        for one in region.subnets
+        for found in account.existing(region, "subnet", one.part)
+    }
+    return taken.get(subnet.zone) or min(
+        offered_zones(account, region), key=list(taken.values()).count
+    )
+
+
+def check_zone(account: Account, machine: Machine) -> None:
+    """Raises `UnusableFile` unless the availability zone of a machine has the file's type."""
+    name = zone(account, machine.region, machine.subnet)
+    if name not in offered_zones(account, machine.region):
+        raise UnusableFile(
+            f"instance_type: {name}, the zone of {machine.name}, has no machines of type "
+            f"{account.cluster.instance_type}. Nothing was changed."
+        )
+
+
+@cache
+def offered_zones(account: Account, region: Region) -> list[str]:
+    """Returns the availability zones that have the machines. Some zones lack some types."""
     wanted = account.cluster.instance_type
     offers = account.client("ec2", region).describe_instance_type_offerings(
         LocationType="availability-zone",
@@ -87,7 +120,8 @@ def zone(account: Account, region: Region) -> str:
     if not offers:
         raise UnusableFile(f"instance_type: {region.aws_region} has no machines of type {wanted}")
     # Zones outside of the region's own data centres have longer names, such as us-east-1-bos-1a.
-    return min((str(offer["Location"]) for offer in offers), key=lambda name: (len(name), name))
+    names = sorted(str(offer["Location"]) for offer in offers)
+    return [name for name in names if len(name) == min(map(len, names))]
 
 
 def tagged_step(
@@ -155,17 +189,29 @@ def firewall(account: Account, region: Region) -> Iterator[Step]:
             "VpcId": account.id_of(region, "vpc", region.name),
         },
     )
+
+    def lacking() -> list[dict[str, Any]]:
+        have = {(rule.get("FromPort"), one["CidrIp"]) for _, rule, one in rules(account, region)}
+        return [
+            {**rule, "IpRanges": sources}
+            for rule in firewall_rules(account)
+            if (
+                sources := [
+                    s for s in rule["IpRanges"] if (rule["ToPort"], s["CidrIp"]) not in have
+                ]
+            )
+        ]
+
     yield Step(
         f"{region.aws_region}: rules of the security-group",
-        lambda: any(g["IpPermissions"] for g in account.existing(region, "security-group")),
+        lambda: not lacking(),
         lambda: ec2.authorize_security_group_ingress(
-            GroupId=account.id_of(region, "security-group", region.name),
-            IpPermissions=firewall_rules(account),
+            GroupId=account.id_of(region, "security-group", region.name), IpPermissions=lacking()
         ),
     )
-    for other in account.cluster.regions if account.cluster.sharded else ():
+    for other in account.connected_regions() if account.cluster.sharded else ():
         yield admission(
-            account, region, str(other.shard_block), account.cluster.raft_port, "shards"
+            account, region, str(other.shard_block), account.cluster.raft_port, SHARDS_RULE
         )
 
 
@@ -203,8 +249,10 @@ def rules(account: Account, region: Region) -> Iterator[tuple[str, dict[str, Any
 def firewall_rules(account: Account) -> list[dict[str, Any]]:
     """Returns who may connect to which ports."""
     cluster = account.cluster
-    members = [f"{node.address}/32" for node in cluster.members]
-    networks = [str(region.network) for region in cluster.regions]
+    regions = account.connected_regions()
+    counts = {one.name: one.members_max for one in account.layout.regions}
+    members = [f"{one.member_address(i)}/32" for one in regions for i in range(counts[one.name])]
+    networks = [str(region.network) for region in regions]
     admitted = {
         cluster.grpc_port: networks,
         cluster.http_port: networks,

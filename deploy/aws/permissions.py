@@ -28,7 +28,7 @@ DISCOVERY = ["ec2:DescribeInstances", "ec2:DescribeAvailabilityZones"]
 def permissions(account: Account, machine: Machine) -> Step:
     """Describes a machine's role and instance profile. Leaves policies of others as they are."""
     iam = account.client("iam", machine.region)
-    name = role_name(account, machine)
+    name = role_name(account, machine.name)
     wanted = policy(account, machine)
 
     def has_profile() -> bool:
@@ -138,9 +138,9 @@ def document(*statements: dict[str, Any]) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": statements}, separators=(",", ":"))
 
 
-def role_name(account: Account, machine: Machine) -> str:
+def role_name(account: Account, machine: str) -> str:
     """Returns the name of a machine's role and instance profile. A long one ends with a digest."""
-    name = f"rendezvous-{account.cluster.cluster_id}-{machine.name}"
+    name = f"rendezvous-{account.cluster.cluster_id}-{machine}"
     if len(name) <= NAME_LENGTH_MAX:
         return name
     return f"{name[: NAME_LENGTH_MAX - 9]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"

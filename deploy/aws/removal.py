@@ -6,14 +6,25 @@ interrupted run has left behind, and can be interrupted and repeated itself.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import Any
 
 from deploy.aws import applications, groups
-from deploy.aws.account import Account, Change, exists, listed
-from deploy.aws.cluster import Region
-from deploy.aws.network import PEERING, reservations, route_tables
+from deploy.aws.account import Account, Change, Refused, exists, listed, unless_gone
+from deploy.aws.cluster import PER_REGION_MAX, Region
+from deploy.aws.network import PEERING, SHARDS_RULE, permission, reservations, route_tables, rules
+from deploy.aws.permissions import role_name
+
+
+def check_obstacles(account: Account, regions: Iterable[Region]) -> None:
+    """Raises `Refused` if others use the network of one of these regions."""
+    found = account.in_each_region(partial(obstacles, account), regions)
+    if names := [name for names in found for name in names]:
+        raise Refused(
+            "Nothing was changed, because AWS cannot delete a network that others use. "
+            "Remove these first:\n  " + "\n  ".join(names)
+        )
 
 
 def obstacles(account: Account, region: Region) -> list[str]:
@@ -92,9 +103,79 @@ def retirements(account: Account) -> Iterator[Change]:
         for found in account.existing(region, "instance"):
             if found["part"] not in names:
                 yield from parameters(account, region, f"{account.path}{found['part']}/")
+                yield from roles(account, {role_name(account, found["part"])})
                 end = partial(ec2.terminate_instances, InstanceIds=[found["id"]])
                 yield f"{found['part']}: terminate", end
         yield from applications.disconnections(account, region, keep=cluster.vpcs)
+
+
+def region_removals(account: Account, region: Region) -> Iterator[Change]:
+    """Yields the removal of a region whose members have left the cluster."""
+    for title, removals in {
+        "machines and their data": instances,
+        "connections from other regions": _connections_to,
+        "connections": connections,
+        "network": network,
+        "roles": _roles_in,
+        "bucket": files,
+        "layout": layout,
+    }.items():
+        remove = partial(remove_now, account, partial(removals, account, region))
+        yield f"{region.aws_region}: remove the {title}", remove
+
+
+def remove_now(account: Account, removals: Callable[[], Iterable[Change]]) -> None:
+    """Finds and removes resources, including those that this command has created on its way."""
+    account.forget_all()
+    for _, do in removals():
+        unless_gone(do)
+
+
+def _connections_to(account: Account, leaving: Region) -> Iterator[Change]:
+    """Yields the deletions of the other regions' routes and peering connections to a region."""
+    destination = str(leaving.network)
+    for region in account.regions:
+        if region == leaving:
+            continue
+        ec2 = account.client("ec2", region)
+        for title, vpc in tagged(account, region, "vpc"):
+            for table in route_tables(ec2, {"vpc-id": vpc["id"], "association.main": "true"}):
+                if any(one.get("DestinationCidrBlock") == destination for one in table["Routes"]):
+                    delete = partial(ec2.delete_route, RouteTableId=table["RouteTableId"])
+                    yield f"{title} (route)", partial(delete, DestinationCidrBlock=destination)
+        for title, found in tagged(account, region, PEERING):
+            if found["part"] == f"{region.name}-{leaving.name}":
+                ids = {"VpcPeeringConnectionId": found["id"]}
+                yield title, partial(ec2.delete_vpc_peering_connection, **ids)
+
+
+def _roles_in(account: Account, region: Region) -> Iterator[Change]:
+    """Yields the deletions of the roles of all machines that a region can have."""
+    kinds = [region.name, f"{region.name}-monitor"]
+    kinds += (f"{shard}-{region.name}" for shard in account.cluster.slots)
+    names = {f"{kind}-{1 + i}" for kind in kinds for i in range(2 * PER_REGION_MAX)}
+    names |= {region.gateway.name, f"{region.name}-dashboards"}
+    yield from roles(account, {role_name(account, name) for name in names})
+
+
+def unused_rules(account: Account) -> Iterator[Change]:
+    """Yields the deletions of our rules for former members, regions and shards."""
+    cluster = account.cluster
+    unused = {
+        (cluster.raft_port, f"{stored.region().member_address(index)}/32")
+        for stored in account.layout.regions
+        for index in range(stored.members_max)
+    } - {(cluster.raft_port, f"{node.address}/32") for node in cluster.members}
+    for region in account.leaving:
+        unused |= {(port, str(region.network)) for port in (cluster.grpc_port, cluster.http_port)}
+        unused.add((cluster.raft_port, str(region.shard_block)))
+    for region in cluster.regions:
+        revoke = account.client("ec2", region).revoke_security_group_ingress
+        for group, rule, source in rules(account, region):
+            port, is_for_shards = rule.get("FromPort", 0), source.get("Description") == SHARDS_RULE
+            if (port, source["CidrIp"]) in unused or (is_for_shards and not cluster.sharded):
+                title = f"{region.aws_region}: end of the rule for {source['CidrIp']} at {port}"
+                yield title, partial(revoke, GroupId=group, IpPermissions=permission(port, source))
 
 
 def tagged(account: Account, region: Region, kind: str) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -131,8 +212,16 @@ def parameters(account: Account, region: Region, path: str) -> Iterator[Change]:
     ssm = account.client("ssm", region)
     pages = ssm.get_paginator("get_parameters_by_path").paginate(Path=path, Recursive=True)
     for name in [found["Name"] for page in pages for found in page["Parameters"]]:
-        title = f"certificate {name.removeprefix(account.path)}"
-        yield title, partial(ssm.delete_parameter, Name=name)
+        if name != account.layout_parameter:
+            title = f"end of the secret {name.removeprefix(account.path)}"
+            yield title, partial(ssm.delete_parameter, Name=name)
+
+
+def layout(account: Account, region: Region) -> Iterator[Change]:
+    """Yields the deletion of a region's copy of the layout."""
+    if account.layout_in(region):
+        delete = account.client("ssm", region).delete_parameter
+        yield f"{region.aws_region}: layout", partial(delete, Name=account.layout_parameter)
 
 
 def roles(account: Account, only: Collection[str] | None = None) -> Iterator[Change]:
@@ -156,11 +245,11 @@ def roles(account: Account, only: Collection[str] | None = None) -> Iterator[Cha
     for profile in [found for page in pages for found in page["InstanceProfiles"]]:
         name, members = profile["InstanceProfileName"], [r["RoleName"] for r in profile["Roles"]]
         if only is None or name in only:
-            yield f"profile {name}", partial(delete_profile, name, members)
+            yield f"end of the profile {name}", partial(delete_profile, name, members)
     pages = iam.get_paginator("list_roles").paginate(PathPrefix=account.path)
     for name in [found["RoleName"] for page in pages for found in page["Roles"]]:
         if only is None or name in only:
-            yield f"role {name}", partial(delete_role, name)
+            yield f"end of the role {name}", partial(delete_role, name)
 
 
 def files(account: Account, region: Region) -> Iterator[Change]:

@@ -14,7 +14,7 @@ from functools import partial
 from deploy.aws import creation, machines, removal
 from deploy.aws.account import SHARD_TAG, SLOT_TAG, Account, Change, Refused, Step
 from deploy.aws.cluster import Machine
-from deploy.aws.network import firewall, reservation
+from deploy.aws.network import firewall, reservation, subnets
 from deploy.aws.permissions import role_name
 
 LIST = ". /etc/rendezvous/cli.env && rendezvous shard list --all --output json"
@@ -31,6 +31,7 @@ def discover(account: Account) -> None:
             if not account.cluster.sharded:
                 raise Refused(f"the shard {tags[SHARD_TAG]} exists, so keep `sharded = true`")
             account.cluster.slots[tags[SHARD_TAG]] = int(tags[SLOT_TAG])
+    account.stored.check_shards(account.cluster)
 
 
 def check_name(account: Account, name: str) -> None:
@@ -61,6 +62,8 @@ def steps(account: Account, members: tuple[Machine, ...]) -> Iterator[Step]:
     """Yields everything that makes up a shard."""
     for region in account.cluster.regions:
         account.id_of(region, "subnet", region.name)  # fails at once if there is no cluster
+        yield creation.bucket(account, region)
+        yield from subnets(account, region)
         yield reservation(account, region)
         yield from firewall(account, region)
     absent = creation.absent(account)
@@ -92,6 +95,21 @@ def check_retired(account: Account, name: str) -> None:
     raise Refused(f"it is unknown whether {name} is retired: " + "; ".join(errors))
 
 
+def update_map(account: Account) -> None:
+    """Writes the members of the active shards into the shard map, where clients find them.
+
+    A draining shard keeps its entry, because adding it again would end the drain.
+    """
+    cluster = account.cluster
+    asked = machines.leaders_view(account, cluster.members).asked
+    listed = json.loads(machines.run(account, asked, LIST))["shards"]
+    active = {one["name"] for one in listed if one["state"] == "active"}
+    for shard in ("", *cluster.slots) if len(listed) > 1 else ():  # a single cluster has no map
+        if (name := shard or "home") in active:
+            endpoints = ",".join(cluster.endpoints(asked.region, shard))
+            machines.operate(account, asked, ["shard", "add", name, endpoints])
+
+
 def removals(account: Account, name: str) -> Iterator[Change]:
     """Yields the removals of a shard's machines, secrets and roles, also after an interruption."""
     account.cluster.slots.setdefault(name, 0)  # names do not depend on the slot
@@ -102,7 +120,7 @@ def removals(account: Account, name: str) -> Iterator[Change]:
             end = partial(ec2.terminate_instances, InstanceIds=[found["id"]])
             yield f"{machine.name}: terminate", end
         yield from removal.parameters(account, machine.region, f"{account.path}{machine.name}/")
-    yield from removal.roles(account, {role_name(account, machine) for machine in members})
+    yield from removal.roles(account, {role_name(account, machine.name) for machine in members})
     yield f"{name}: local certificates", partial(forget_certificates, account, name)
 
 

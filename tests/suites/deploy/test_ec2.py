@@ -22,6 +22,7 @@ import requests
 from botocore.client import BaseClient
 from botocore.exceptions import ClientError
 from click.testing import CliRunner, Result
+from ec2_account import REGIONS, resources
 from moto.server import ThreadedMotoServer
 
 from deploy.aws.__main__ import main
@@ -32,7 +33,6 @@ from deploy.aws.network import firewall_rules
 pytestmark = pytest.mark.slow
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "deploy/aws/cluster.toml"
-REGIONS = ("eu-central-1", "us-east-1", "ap-southeast-1")
 CRASHES = int(os.environ.get("EC2_CRASHES", "10"))
 """How many crashes to try, spread evenly over all calls. 450 try each call twice."""
 UP_CALLS, DOWN_CALLS = 225, 140
@@ -56,6 +56,7 @@ def session() -> Iterator[boto3.Session]:
         patch.setenv("AWS_SECRET_ACCESS_KEY", "test")
         patch.setenv("AWS_CONFIG_FILE", os.devnull)
         patch.setenv("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")  # thousands, and slow
+        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
         patch.delenv("AWS_PROFILE", raising=False)
         simulated = boto3.Session()
         simulated.client = cache(simulated.client)  # type: ignore[method-assign]
@@ -85,34 +86,6 @@ def succeed(command: str, config: Path) -> str:
     result = run(command, config)
     assert result.exit_code == 0, result.output
     return result.output
-
-
-def resources(session: boto3.Session) -> set[str]:
-    """Returns everything that exists in the account, whatever its tags are."""
-    found: list[Any] = []
-    for region in REGIONS:
-        ec2 = session.client("ec2", region)
-        found += [vpc["VpcId"] for vpc in ec2.describe_vpcs()["Vpcs"]]
-        found += [subnet["SubnetId"] for subnet in ec2.describe_subnets()["Subnets"]]
-        found += [group["GroupId"] for group in ec2.describe_security_groups()["SecurityGroups"]]
-        gateways = ec2.describe_internet_gateways()["InternetGateways"]
-        found += [gateway["InternetGatewayId"] for gateway in gateways]
-        found += [volume["VolumeId"] for volume in ec2.describe_volumes()["Volumes"]]
-        for peering in ec2.describe_vpc_peering_connections()["VpcPeeringConnections"]:
-            if peering["Status"]["Code"] != "deleted":
-                found.append(peering["VpcPeeringConnectionId"])
-        for reservation in ec2.describe_instances()["Reservations"]:
-            for instance in reservation["Instances"]:
-                if instance["State"]["Name"] != "terminated":
-                    found.append(instance["InstanceId"])
-        ssm = session.client("ssm", region)
-        stored = ssm.get_parameters_by_path(Path="/rendezvous", Recursive=True)["Parameters"]
-        found += [parameter["Name"] for parameter in stored]
-    iam = session.client("iam", REGIONS[0])
-    found += [role["Arn"] for role in iam.list_roles()["Roles"]]
-    found += [profile["Arn"] for profile in iam.list_instance_profiles()["InstanceProfiles"]]
-    found += [bucket["Name"] for bucket in session.client("s3").list_buckets()["Buckets"]]
-    return set(found)
 
 
 def peerings_in_routes(session: boto3.Session) -> set[str]:
@@ -311,7 +284,7 @@ def test_gateways_follow_the_file_and_leave_nothing_behind(
     assert "terminate" not in update("max = 10, core_percent = 60", "max = 5, core_percent = 50")
     (group,) = groups.describe_auto_scaling_groups()["AutoScalingGroups"]
     assert (group["MaxSize"], target(), refreshes) == (5, 25, [])
-    monkeypatch.setattr("deploy.aws.machines.updates", lambda _: ())
+    monkeypatch.setattr("deploy.aws.machines.stale", lambda _: ())
     next(config.parent.glob("*.whl")).write_bytes(b"another wheel")
     assert ["rolling replacement" in update("", "") for _ in range(2)] == [True, False]
 
@@ -342,15 +315,15 @@ def test_shards_get_free_addresses_and_only_retired_ones_are_removed(
     assert "Set `sharded = true`" in shard("start", "s2")
     with_one_region(config, "sharded")
     succeed("up", config)
-    assert [shard("start", "s2") for _ in range(2)] == ["10.0.1.128:7600"] * 2
+    assert [shard("start", "s2") for _ in range(2)] == ["10.213.1.132:7600"] * 2
     before = resources(session)
-    assert shard("start", "s3") == "10.0.1.129:7600"
+    assert shard("start", "s3") == "10.213.1.133:7600"
     assert succeed("up", config) == COMPLETE
     stored = session.client("ssm", REGIONS[0]).get_parameter(
         Name="/rendezvous/shop/s3-eu-1/settings.toml", WithDecryption=True
     )
     (member,) = tomllib.loads(stored["Parameter"]["Value"])["members"]
-    assert (member["name"], member["raft_address"]) == ("s3-eu-1", "10.0.1.129:7602")
+    assert (member["name"], member["raft_address"]) == ("s3-eu-1", "10.213.1.133:7602")
     listed = {"name": "s3", "state": "retiring"}
     monkeypatch.setattr("deploy.aws.machines.run", lambda *_: json.dumps({"shards": [listed]}))
     assert "s3 is retiring, and nothing was changed" in shard("stop", "s3")
@@ -364,9 +337,9 @@ def test_only_members_reach_the_raft_port(config: Path) -> None:
     rules = firewall_rules(Account(read_cluster(config)))
     (raft,) = [rule for rule in rules if rule["FromPort"] <= RAFT_PORT <= rule["ToPort"]]
     assert [source["CidrIp"] for source in raft["IpRanges"]] == [
-        "10.0.1.10/32",
-        "10.0.2.10/32",
-        "10.0.3.10/32",
+        "10.213.1.10/32",
+        "10.213.2.10/32",
+        "10.213.3.10/32",
     ]
 
 
@@ -400,7 +373,7 @@ def test_a_file_that_does_not_fit_the_cluster_is_refused(config: Path) -> None:
     assert "is not the authority that has signed the certificate of eu-1" in result.output
 
     text = config.read_text(encoding="utf-8")
-    config.write_text(text.replace("10.0.3.0/24", "10.0.4.0/24"), encoding="utf-8")
+    config.write_text(text.replace("10.213.3.0/24", "10.213.4.0/24"), encoding="utf-8")
     for command in ("up", "down"):
         result = run(command, config)
         assert result.exit_code == 1
@@ -411,8 +384,8 @@ def test_a_file_that_does_not_fit_the_cluster_is_refused(config: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "problem"),
     [
-        ('"10.0.2.0/24"', '"10.0.1.0/25"', "the networks of eu and us overlap"),
-        ('"10.0.2.0/24"', '"8.8.8.0/24"', "regions[1]: network: 8.8.8.0/24 is not"),
+        ('"10.213.2.0/24"', '"10.213.1.0/25"', "the networks of eu and us overlap"),
+        ('"10.213.2.0/24"', '"8.8.8.0/24"', "regions[1]: network: 8.8.8.0/24 is not"),
         ('"us-east-1"', '"eu-central-1"', "regions: us (eu-central-1) is there twice"),
         ("disk_gb", "disk_bg", "disk_bg: no such setting; did you mean disk_gb"),
         (".whl", ".zip", "does not exist, and nothing was changed"),

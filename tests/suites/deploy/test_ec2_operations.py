@@ -6,15 +6,17 @@ moto stands in for AWS, in this process. It has no machines, so `Faults` gives t
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import os
+import re
 import shutil
 import sys
 import tomllib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import boto3
 import pytest
@@ -22,13 +24,15 @@ from botocore.client import BaseClient
 from botocore.exceptions import ClientError, EndpointConnectionError
 from click.testing import CliRunner, Result
 from dashboards_machine import DashboardsMachine
+from ec2_account import interruptions, resources
 from moto import mock_aws
 
 from deploy.aws import creation, credentials, dashboards, machines
 from deploy.aws.__main__ import main
 from deploy.aws.account import Account, NotReady
-from deploy.aws.cluster import read_cluster
+from deploy.aws.cluster import Cluster, read_cluster
 from rendezvous_raft.settings.node import NodeConfig
+from rendezvous_raft.settings.toml import to_toml
 from rendezvous_raft.tls.identity import identify
 
 pytestmark = pytest.mark.slow
@@ -57,6 +61,9 @@ class Faults:
         self.answers: dict[str, Any] = {}
         self.health: dict[str, str | None] = {}
         """The problems of nodes. None: the report leaves the node out."""
+        self.standings: dict[str, str] = {}
+        """The leader's list of members. The first `up` bootstraps it."""
+        self.memory_problem = ""
 
     def answer(self, client: BaseClient, operation: str, arguments: dict[str, Any]) -> Any:
         if client.meta.region_name in self.down:
@@ -74,14 +81,18 @@ class Faults:
 
     def _output(self, arguments: dict[str, Any]) -> str:
         (script,) = self.calls[int(arguments["CommandId"])][1]["Parameters"]["commands"]
+        if found := re.search(r"rendezvous cluster add (\S+)", script):
+            self.standings[found[1]] = "non-voter" if "--non-voter" in script else "voter"
+        if found := re.search(r"rendezvous cluster remove (\S+)", script):
+            del self.standings[found[1]]
         if script != machines.HEALTH:
             return " ready\n"
-        problems = {n.name: self.health.get(n.name, "") for n in read_cluster(self.config).members}
         members = [
-            {"name": name, "healthy": not problem, "problem": problem or None}
-            for name, problem in problems.items()
-            if problem is not None
+            {"name": name, "problem": problem or None, "memory_problem": self.memory_problem}
+            for name in self.standings
+            if (problem := self.health.get(name, "")) is not None
         ]
+        members[0] |= {"term": 1, "standings": self.standings}
         return json.dumps({"members": members})
 
     def run(self, line: str) -> Result:
@@ -96,6 +107,10 @@ class Faults:
 
     def up(self, text: str) -> None:
         self.write("cluster.toml", text)
+        self.standings = self.standings or {
+            node.name: "voter" if node.votes else "non-voter"
+            for node in read_cluster(self.config).members
+        }
         self.succeed("up --yes --no-wait")
 
     def refuses(self, line: str, reason: str) -> None:
@@ -199,8 +214,13 @@ def test_replace_terminates_nothing_that_it_cannot_create_or_spare(aws: Faults) 
     settings = tomllib.loads(aws.secret("eu-6/settings.toml"))
     members = NodeConfig.model_validate(settings).members
     assert [member.name for member in members if member.non_voter] == ["eu-6"]
-    aws.write("cluster.toml", TOP + IN_EU + "nodes = 5\n")
-    aws.refuses("update --yes", "exists with another layout")
+
+    # A voter that is still catching up does not count either. One with a full state does.
+    aws.standings["eu-3"] = "joining"
+    aws.refuses("replace eu-1 --yes", "only 2 of 5 voters are healthy")
+    aws.standings["eu-3"], aws.memory_problem = "voter", "the state is full"
+    assert aws.run("status").output.count("the state is full") == 5
+    aws.succeed("replace eu-1 --yes")
 
 
 def test_the_other_regions_can_be_operated_while_the_first_is_down(aws: Faults) -> None:
@@ -532,3 +552,185 @@ def test_a_failed_installation_of_the_dashboards_leaves_the_previous_one_running
     assert machine.files() != working
     fail(grafana_version="unready")
     assert machine.files() == working
+
+
+def zones(aws: Faults, region: str) -> list[str]:
+    return [one["Placement"]["AvailabilityZone"] for one in aws.instances(region).values()]
+
+
+def test_up_adds_members_in_other_zones_and_only_update_removes_them(aws: Faults) -> None:
+    aws.write("cluster.toml", TOP + IN_EU)
+    aws.refuses("update --yes", "has no quorum without eu-1")
+    aws.up(TOP + IN_EU)
+    aws.write("cluster.toml", 'instance_type = "t4g.large"\n' + TOP + IN_EU)
+    aws.refuses("update --yes", "would lose its quorum or its data")
+
+    aws.write("cluster.toml", TOP + IN_EU + "nodes = 3\n")
+    aws.refuses("replace eu-1 --yes", "Run `update` first")
+    assert "eu-3: add as a voter" in aws.succeed("plan")
+    with interruptions(lambda title: "instance eu-3" in title):
+        aws.run("up --yes")
+    assert "no healthy member of the file has the data" in aws.run("replace eu-1 --yes").output
+    assert "TerminateInstances" not in dict(aws.calls)
+    assert "Run `update` for" in aws.succeed("up --yes")
+    assert len(set(zones(aws, EU))) == len(aws.standings) == 3
+
+    aws.write("cluster.toml", TOP + IN_EU + "nodes = 2\n")
+    aws.refuses("update", "eu-3: remove from the cluster")  # nobody answers the question
+    aws.health = {"eu-2": "no answer"}
+    aws.refuses("update --yes", "to keep the quorum (eu-2: no answer)")
+    aws.health = {"eu-3": "no answer"}
+    aws.succeed("up --yes")
+    assert len(aws.standings) == 3
+    aws.succeed("update --yes")
+    assert len(zones(aws, EU)) == len(aws.standings) == 2
+    assert "Everything exists." in aws.succeed("plan")
+
+
+def ways_in(aws: Faults, region: str) -> set[str]:
+    """Returns the sources that a region admits, and the networks to which it has routes."""
+    ec2 = aws.client("ec2", region)
+    groups = ec2.describe_security_groups()["SecurityGroups"]
+    sources = {s["CidrIp"] for g in groups for rule in g["IpPermissions"] for s in rule["IpRanges"]}
+    (table,) = routes(ec2, next(iter(aws.instances(region).values()))["VpcId"])
+    return sources | {f"route {block}" for block in table}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_region_comes_and_goes_although_every_step_is_interrupted(aws: Faults) -> None:
+    def update(text: str) -> None:
+        aws.write("cluster.toml", TOP + text + connected(vpc))
+        with interruptions(lambda title: "secret" not in title) as titles:
+            while (result := aws.run("update --yes")).exit_code:
+                assert "Aborted" in result.output, result.output
+        assert len(titles) > 10
+        assert "Everything exists." in aws.succeed("plan")
+
+    def state() -> object:
+        return resources(boto3.Session(), (EU, US)), ways_in(aws, EU), routes(ec2, vpc)
+
+    ec2 = aws.client("ec2", US)
+    vpc = ec2.create_vpc(CidrBlock="10.8.0.0/16")["Vpc"]["VpcId"]
+    aws.up(TOP + IN_EU + connected(vpc))
+    before = state()
+    update(IN_US + "nodes = 0\nnon_voters = 1\n" + IN_EU)  # the order means nothing
+    assert aws.standings == {"eu-1": "voter", "us-1": "non-voter"}
+    assert ways_in(aws, EU) >= {"10.0.2.10/32", "10.0.2.0/24", "route 10.0.2.0/24"}
+    update(IN_EU)
+    assert (aws.standings, state()) == ({"eu-1": "voter"}, before)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("last", ["update", "down"])
+def test_the_first_region_can_leave_while_it_is_down(aws: Faults, last: str) -> None:
+    before = resources(boto3.Session(), (EU, US))
+    aws.up(TOP + IN_EU + IN_US + "nodes = 3\n")
+    aws.down, aws.health = {EU}, {"eu-1": "no answer"}
+    aws.write("cluster.toml", TOP + IN_US + "nodes = 3\n")
+    assert "Repeat the command" in aws.run("update --yes").output
+    assert list(aws.standings) == ["us-1", "us-2", "us-3"]
+    aws.down.clear()
+    aws.succeed(f"{last} --yes")
+    assert not aws.instances(EU)
+    aws.succeed("down --yes")
+    assert resources(boto3.Session(), (EU, US)) == before
+
+
+def keys_of(model: Any, prefix: str = "") -> Iterator[str]:
+    for name, field in model.model_fields.items():
+        tables = [one for one in get_args(field.annotation) if hasattr(one, "model_fields")]
+        yield from keys_of(tables[0], f"{prefix}{name}.") if tables else [prefix + name]
+
+
+CHANGED_KEYS = {
+    "cluster_id": ("other", "bucket rendezvous-other"),
+    "wheel": ("b.whl", "eu-1: install"),
+    "certificates": ("elsewhere", "is not the authority"),
+    "instance_type": ("t4g.large", "eu-1: terminate, to change instance_type.*rolling replacement"),
+    "disk_gb": (40, "eu-1: terminate, to change disk_gb from 20 to 40.*rolling replacement"),
+    "rtt_max_ms": (300, "eu-1: install"),
+    "preferred_leader_regions": (["us"], "eu-1: install"),
+    "tags": ({"owner": "payments"}, "warning: tags: .*owner"),
+    "grpc_port": (8000, "grpc_port is 7600, and cannot change"),
+    "http_port": (8000, "http_port is 7601, and cannot change"),
+    "raft_port": (8000, "raft_port is 7602, and cannot change"),
+    "authorization": ("audit", "eu-1: install"),
+    "sharded": (False, "remove unused rules"),
+    "regions.name": ("de", "its name cannot change"),
+    "regions.aws_region": ("eu-west-1", "its aws_region cannot change"),
+    "regions.network": ("10.0.9.0/24", "its network cannot change"),
+    "regions.nodes": (1, "eu-2: remove from the cluster"),
+    "regions.non_voters": (1, "eu-3: add as a non-voter"),
+    "regions.watches": ("other.toml", "eu-monitor-1: install"),
+    "regions.monitors": (2, "instance eu-monitor-2"),
+    "regions.kms_keys": ([f"arn:aws:kms:{EU}:123456789012:key/a"], "role .*eu-monitor-1"),
+    "regions.gateways.min": (2, "eu-gateway: size"),
+    "regions.gateways.max": (5, "eu-gateway: size"),
+    "regions.gateways.core_percent": (40, "eu-gateway: target tracking"),
+    "vpcs.id": ("OTHER_VPC", "end of the vpc-peering-connection"),
+    "vpcs.aws_region": (EU, "this account owns no vpc-"),
+    "vpcs.route_tables": (["TABLE"], "end of the route to 10.0.1.0/24"),
+    "vpcs.http": (True, "rule for 10.8.0.0/16 at port 7601"),
+    "dashboards.region": ("eu", "instance eu-dashboards.*us-dashboards: terminate"),
+    "dashboards.alertmanagers": (["am:9093"], "us-dashboards: install"),
+}
+"""For each key of the file: another value, and the step, refusal or warning that `plan` prints."""
+
+
+def test_every_key_of_the_file_has_a_changed_value_to_try() -> None:
+    assert set(CHANGED_KEYS) == set(keys_of(Cluster))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_no_changed_key_is_ignored_in_silence(aws: Faults) -> None:
+    ec2 = aws.client("ec2", US)
+    vpc, other = (ec2.create_vpc(CidrBlock=f"10.{n}.0.0/16")["Vpc"]["VpcId"] for n in (8, 9))
+    route_table = ec2.create_route_table(VpcId=vpc)["RouteTable"]["RouteTableId"]
+    aws.write("b.whl", "another wheel")
+    aws.write("other.toml", watch("likes", "redis://10.0.1.200"))
+    text = f"sharded = true\n{TOP}{IN_EU}{MONITOR}nodes = 2\ngateways = {{ min = 1 }}\n{IN_US}"
+    text += connected(vpc) + '[dashboards]\nregion = "us"\n'
+    aws.up(text)
+    assert aws.succeed("plan").startswith("Everything exists.")
+    silent = {}
+    for key, (value, effect) in CHANGED_KEYS.items():
+        table = content = tomllib.loads(text)
+        *path, last = key.split(".")
+        for name in path:
+            table = table[name][0] if isinstance(table[name], list) else table[name]
+        table[last] = value
+        if key == "cluster_id":
+            del content["vpcs"]  # its routes belong to the first cluster
+        changed = to_toml(content).replace("OTHER_VPC", other).replace("TABLE", route_table)
+        aws.write("cluster.toml", changed)
+        if not re.search(effect, output := aws.run("plan").output, re.DOTALL):
+            silent[key] = output
+    assert not silent
+
+
+def test_a_profile_of_aws_login_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The token is still valid, so botocore asks no service."""
+    project = tomllib.loads((creation.ROOT / "pyproject.toml").read_text("utf-8"))
+    assert any(one.startswith("boto3[crt]") for one in project["dependency-groups"]["aws"])
+    user = "arn:aws:iam::123456789012:user/operator"
+    keys = dict.fromkeys(("accessKeyId", "secretAccessKey", "sessionToken", "accountId"), "dummy")
+    token = dict.fromkeys(("refreshToken", "dpopKey", "clientId"), "dummy")
+    files = {
+        "cluster.toml": TOP + IN_EU,
+        "config": f"[default]\nlogin_session = {user}\n",
+        f"{hashlib.sha256(user.encode()).hexdigest()}.json": json.dumps(
+            {**token, "accessToken": {**keys, "expiresAt": "2999-01-01T00:00:00Z"}}
+        ),
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text, "utf-8")
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_LOGIN_CACHE_DIRECTORY", str(tmp_path))
+    found = Account(read_cluster(tmp_path / "cluster.toml")).session.get_credentials()
+    assert (found.method, found.access_key) == ("login", "dummy")

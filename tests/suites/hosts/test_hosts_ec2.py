@@ -82,7 +82,8 @@ def config(site):
     site.operator.run(f"cd /site/source; {build}")
     file = site.shared / "source/deploy/aws/cluster.toml"
     more = 'watches = "watches.toml"\nmonitors = 1\ngateways = { min = 1 }\n#'
-    file.write_text(file.read_text("utf-8").replace("# watches", more), "utf-8")
+    text = file.read_text("utf-8").replace("10.213.", "10.0.")  # the network of the test hosts
+    file.write_text(text.replace("# watches", more), "utf-8")
     return file
 
 
