@@ -75,7 +75,7 @@ def outdated_machines(account: Account) -> dict[Machine, str]:
                 account.client("ec2", machine.region), "describe_volumes", "Volumes", root
             )
             values = [("instance_type", found["InstanceType"], cluster.instance_type)]
-            values += (("disk_gb", disk["Size"], cluster.disk_gb) for disk in disks)
+            values += (("disk_gb", str(disk["Size"]), str(cluster.disk_gb)) for disk in disks)
             if reasons := [f"{key} from {old} to {new}" for key, old, new in values if old != new]:
                 outdated[machine] = ", ".join(reasons)
     return outdated
