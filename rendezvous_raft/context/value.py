@@ -246,11 +246,11 @@ def header_pairs(headers: Any) -> Any:
     """Returns the `(name, value)` pairs of a library's headers, and any other value unchanged."""
     if isinstance(headers, (dict, Mapping)):
         return headers.items()
-    if not callable(getattr(headers, "items", None)):
+    if not callable(items := getattr(headers, "items", None)):
         return headers
     # The metadata of `grpc.aio` iterates over pairs, and its `items()` has lists as values.
     yields_pairs = isinstance(headers, Iterable) and isinstance(next(iter(headers), None), tuple)
-    return headers if yields_pairs else headers.items()
+    return headers if yields_pairs else items()
 
 
 def _context_texts(headers: Headers) -> list[object]:

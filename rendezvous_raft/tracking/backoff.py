@@ -36,15 +36,15 @@ class Backoff:
         first_s: The shortest pause. With 0, a pause depends only on the cost of the last attempt.
     """
 
-    __slots__ = ("_first_s", "_step_s", "_until_s")
+    __slots__ = ("_first_s", "_step_s", "until_s")
 
     def __init__(self, first_s: float = FIRST_PAUSE_S) -> None:
-        self._first_s, self._step_s, self._until_s = first_s, 0.0, -math.inf
+        self._first_s, self._step_s, self.until_s = first_s, 0.0, -math.inf
 
     @property
     def is_active(self) -> bool:
         """Whether the caller should skip its attempt."""
-        return clock.monotonic() < self._until_s
+        return clock.monotonic() < self.until_s
 
     def note_failure(self, cost_s: float = 0.0) -> float:
         """Begins a pause after an attempt that took `cost_s`, and returns its length in seconds.
@@ -54,7 +54,7 @@ class Backoff:
         if not self.is_active:
             self._step_s = min(max(2 * self._step_s, self._first_s), PAUSE_S_MAX)
         pause_s = min(max(self._step_s, COST_FACTOR * cost_s), PAUSE_S_MAX)
-        self._until_s = max(self._until_s, clock.monotonic() + pause_s)
+        self.until_s = max(self.until_s, clock.monotonic() + pause_s)
         return pause_s
 
     def note_timeout(self) -> None:
@@ -63,8 +63,8 @@ class Backoff:
 
     def note_refusal(self) -> None:
         """Begins a pause of `REFUSAL_S`. A server that is full or restarting has not refused."""
-        self._until_s = clock.monotonic() + REFUSAL_S
+        self.until_s = clock.monotonic() + REFUSAL_S
 
     def note_success(self) -> None:
         """Ends the pause. The next one is short again."""
-        self._step_s, self._until_s = 0.0, -math.inf
+        self._step_s, self.until_s = 0.0, -math.inf

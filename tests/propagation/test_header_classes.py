@@ -53,7 +53,7 @@ def read(request):
 
 @pytest.mark.parametrize("make", [*CLASSES.values(), list, iter], ids=[*CLASSES, "list", "iter"])
 def test_all_context_headers_count(read, make):
-    assert read(make([])) == read(make([("TE", "trailers")])) == (set(), [])
+    assert read(make([])) == read(make([("To", "someone")])) == (set(), [])
     assert read(make([("Host", "shop"), (NAME, FIRST)])) == ({"a"}, [])
     assert read(make([(NAME, FIRST), ("Host", "shop"), (NAME, SECOND)])) == ({"a", "b"}, [])
     baggage = RendezvousContext.decode(FIRST).to_headers(baggage="")["baggage"]

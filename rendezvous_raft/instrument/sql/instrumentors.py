@@ -71,6 +71,12 @@ class SqlInstrumentor(OrderedInstrumentor):
         """For checkpoints and moved reads."""
 
     @property
+    def unfit_until_s(self) -> dict[tuple[Address, Address], float]:
+        """For each key of `routes` that has failed, when reads may try it again."""
+        routes = self.routes.copy().items()
+        return {key: one.backoff.until_s for key, one in routes if one.backoff.is_active}
+
+    @property
     def writers(self) -> dict[str, tuple[Address, str]]:
         """The address and `Facts.identity` of each primary. No read relies on an address."""
         known = ((address, one.known_facts) for address, one in list(self._catalogs.items()))

@@ -29,7 +29,7 @@ from typing import Any, NoReturn, Self
 
 import grpc
 import grpc.aio
-from grpc._cython import cygrpc  # noqa: TID251
+from grpc._cython import cygrpc  # type: ignore[attr-defined]  # noqa: TID251
 
 from rendezvous_raft.observability.logs import get_logger
 

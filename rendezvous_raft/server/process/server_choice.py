@@ -96,7 +96,8 @@ async def _make_test_call() -> None:
 
     def call(port: int) -> None:
         with grpc.insecure_channel(f"ipv4:127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as to:
-            to.unary_unary("/check/Call")(b"", timeout=CHECK_TIMEOUT_S)
+            method: Any = to.unary_unary("/check/Call")
+            method(b"", timeout=CHECK_TIMEOUT_S)
 
     server = _queue_server([("grpc.so_reuseport", 0)])
     try:

@@ -51,7 +51,7 @@ def hand_over(directory):
         shutil.chown(directory, UNPRIVILEGED)
 
 
-def eventually(condition, what):  # tidy: allow second-until: it waits with `until_sync`
+def when_up(condition, what):
     """Like `until_sync`, for a condition that fails while a server is away."""
 
     def attempt():
@@ -96,14 +96,14 @@ class SentinelGroup:
             if port in self.replicas:
                 lines.append(f"replicaof {LOOPBACK} {self.primary}")
             elif port in self.sentinels:
-                eventually(self._replicate, "replication")
+                when_up(self._replicate, "replication")
                 lines, mode = [f"sentinel monitor shop {LOOPBACK} {self.primary} 2"], ["--sentinel"]
                 lines.append("sentinel failover-timeout shop 10000")
             file = processes.write(f"{port}.conf", f"bind {LOOPBACK}", f"port {port}", *lines)
             self._running[port] = processes.start(port, program("redis-server"), file, *mode)
             client = redis.Redis(LOOPBACK, port, protocol=2, socket_timeout=60)
             self._clients[port] = processes.enter_context(client)
-        eventually(self._agree, "the Sentinels know the group")
+        when_up(self._agree, "the Sentinels know the group")
 
     def hold(self):
         for port in self.replicas:
@@ -115,7 +115,7 @@ class SentinelGroup:
 
     def switch_over(self):
         sentinel = self._clients[self.sentinels[0]]
-        eventually(lambda: sentinel.sentinel_failover("shop"), "Sentinel begins the failover")
+        when_up(lambda: sentinel.sentinel_failover("shop"), "Sentinel begins the failover")
         self._await_promotion([self.primary, *self.replicas])
 
     def kill_primary(self):
@@ -127,9 +127,9 @@ class SentinelGroup:
             port = self._clients[self.sentinels[0]].sentinel_master("shop")["port"]
             return port != self.primary and port
 
-        self.primary = eventually(promoted, "a new primary")
+        self.primary = when_up(promoted, "a new primary")
         self.replicas = [port for port in survivors if port != self.primary]
-        eventually(lambda: self._replicate() and self._agree(), "all follow the new primary")
+        when_up(lambda: self._replicate() and self._agree(), "all follow the new primary")
 
     def _replicate(self):
         facts = [self._clients[port].info("replication") for port in self.replicas]
@@ -259,14 +259,14 @@ class PatroniGroup:
             writable = "SELECT inet_server_port() WHERE NOT pg_is_in_recovery()"
             return (port := self._run(self._balancers[0], writable)) != self.primary and port
 
-        self.primary = eventually(promoted, "a new leader")
+        self.primary = when_up(promoted, "a new leader")
         self.replicas = set(self._running) - {self.primary}
         self._on_standbys(f"SELECT sender_port = {self.primary:d} FROM pg_stat_wal_receiver")
         roles = [{self.primary}, self.replicas]
-        eventually(lambda: list(map(reached, self._balancers)) == roles, "HAProxy knows the roles")
+        when_up(lambda: list(map(reached, self._balancers)) == roles, "HAProxy knows the roles")
 
     def _on_standbys(self, query):
-        eventually(lambda: all(self._run(port, query) for port in self.replicas), query)
+        when_up(lambda: all(self._run(port, query) for port in self.replicas), query)
 
     def _run(self, port, statement, *, user="postgres", dbname="postgres"):
         login = {"host": LOOPBACK, "port": port, "user": user, "dbname": dbname}
@@ -302,7 +302,7 @@ class _MysqlGroup:
         place = f"--bind-address={LOOPBACK}", f"--port={port}", "--socket=server.sock"
         self._launch(server, port, *place, *options)
         login = {"host": LOOPBACK, "port": port, "user": "root", "ssl_disabled": True}
-        admin = eventually(lambda: pymysql.connect(**login, autocommit=True), "a login")
+        admin = when_up(lambda: pymysql.connect(**login, autocommit=True), "a login")
         self._admins.append(self._processes.enter_context(admin))
         self.urls.append(f"mysql://app@{LOOPBACK}:{port}/shop")
 
@@ -332,7 +332,7 @@ class GaleraGroup(_MysqlGroup):
                 f"--wsrep-sst-receive-address={LOOPBACK}:{rsync}",
             )
             state = "SHOW STATUS LIKE 'wsrep_local_state_comment'"
-            eventually(lambda state=state: self.run(-1, state)[0][1] == "Synced", "a synced node")
+            when_up(lambda state=state: self.run(-1, state)[0][1] == "Synced", "a synced node")
             seed = f"{LOOPBACK}:{group}"
         self._create_shop()
         self.release()
