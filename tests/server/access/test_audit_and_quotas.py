@@ -140,10 +140,14 @@ async def test_a_stream_identifies_its_caller_once(secured, monkeypatch):
     assert len(parsed) == 1
 
 
-async def test_without_any_setting_no_call_is_looked_at(secured):
+async def test_without_any_setting_no_call_is_looked_at(secured, monkeypatch):
     await secured.start(authorization=None, grpc_tls_crl=None, audit_log=None)
-    await (await secured.sdk("roleless")).register_request("r")
-    assert secured.server.access._cached.cache_info().misses == 0
+    client = await secured.sdk("roleless")
+    await client.register_request("first")  # A new stream shows when its certificate expires.
+    identified = []
+    monkeypatch.setattr(secured.server.access, "caller", lambda *one, **_: identified.append(one))
+    await client.register_request("r")
+    assert not identified
 
 
 async def test_the_rate_counts_the_items_of_each_identity(secured):
