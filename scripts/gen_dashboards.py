@@ -148,7 +148,8 @@ def worst_calls(operations: str) -> str:
 
 def stale_reads(window: str) -> str:
     """Returns the reads per second that may be stale, by application and reason."""
-    return f"({alert('ReadsUnprotected').replace('[5m]', window)})"
+    rates, _first_reads = alert("ReadsUnprotected").split(" or ")
+    return f"({rates.replace('[5m]', window)})"
 
 
 def faults(legend: str, query: str, reports: str = NODES_REPORT) -> dict[str, str]:

@@ -138,6 +138,10 @@ def _increment(reason: Reason) -> None:
     with _lock:
         _counts[reason.value] = _counts.get(reason.value, 0) + 1
         counter = prometheus_counter() if "prometheus_client" in sys.modules else None
+        late_jobs = None if counter is None else _late_job_counter()
+    if late_jobs is not None:
+        # The alert compares the rates of both series, and a rate misses a series' first value.
+        late_jobs.labels(reason.value).inc(0)
     if counter is not None:
         counter.labels(reason.value).inc()
 

@@ -61,6 +61,8 @@ def test_the_policy_decides(error, writes, reason, rendezvous_server, counted):
     read(LENIENT)
     assert counted() == {reason: 1}
     assert REGISTRY.get_sample_value("rendezvous_reads_without_evidence_total", {"reason": reason})
+    late_jobs = REGISTRY.get_sample_value("rendezvous_late_job_reads_total", {"reason": reason})
+    assert late_jobs is not None, "the alert would take the first slow job for a stalled replica"
 
 
 @pytest.mark.parametrize(

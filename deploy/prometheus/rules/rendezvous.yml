@@ -490,14 +490,28 @@ groups:
 
       # Applications export these metrics. No node can count a call that never reaches it. The other
       # reasons describe how an application is written, not an incident. Reads that missed a slow job
-      # are in both counters, whose rates can differ a little.
+      # are in both counters, whose rates can differ, most of all near zero. So the rule also skips a
+      # process whose counters have grown equally. A process exports a series only from its first
+      # such read, which `rate` misses. The part after `or` finds those reads.
       - alert: RendezvousReadsUnprotected
         expr: |
-          sum by (job, reason) (rate(rendezvous_reads_without_evidence_total{
-            reason=~"timeout|cookie|unavailable|hold|no_checkpoint|unwatched_server|cannot_know"
-          }[5m])) > 0
+          sum by (job, reason) (
+            rate(rendezvous_reads_without_evidence_total{
+              reason=~"timeout|cookie|unavailable|hold|no_checkpoint|unwatched_server|cannot_know"
+            }[5m])
+            unless rendezvous_reads_without_evidence_total - rendezvous_late_job_reads_total
+              == rendezvous_reads_without_evidence_total offset 5m
+                - rendezvous_late_job_reads_total offset 5m
+          ) > 0
           unless sum by (job, reason) (rate(rendezvous_reads_without_evidence_total[5m]))
             <= 1.1 * sum by (job, reason) (rate(rendezvous_late_job_reads_total[5m]))
+          or sum by (job, reason) (
+            rendezvous_reads_without_evidence_total{
+              reason=~"timeout|cookie|unavailable|hold|no_checkpoint|unwatched_server|cannot_know"
+            }
+            unless last_over_time(rendezvous_reads_without_evidence_total[5m] offset 5m)
+            unless rendezvous_reads_without_evidence_total <= rendezvous_late_job_reads_total
+          ) > 0
         for: 10m
         labels: {severity: critical}
         annotations:

@@ -125,6 +125,14 @@ def lagging(service: str, *, monitors: int) -> Series:
     }
 
 
+def first_counts(counter: str, before: str = "_", after: str = "1") -> Series:
+    """Returns a counter that appears or rises in another process every four minutes."""
+    return {
+        counter.replace("}", f', instance="{at}"}}'): f"{before}x{at} {after}x60"
+        for at in range(40, 60, 4)
+    }
+
+
 FULL = 'rendezvous_limits_exceeded_total{node="n1", limit="state_bytes_max"}'
 UNPROTECTED = 'rendezvous_reads_without_evidence_total{job="shop", reason="%s"}'
 WAL, SNAPSHOT = "rendezvous_wal_size_bytes", "rendezvous_raft_snapshot_size_bytes"
@@ -300,6 +308,22 @@ SITUATIONS: dict[str, tuple[Series, set[str]]] = {
     ),
     "a browser polls for a slow job": (
         SHOP | {UNPROTECTED % "cookie": "7+9x60", LATE_JOBS: "0+9x60"},
+        set(),
+    ),
+    "each stale read is the first of its process": (
+        SHOP | first_counts(UNPROTECTED % "cookie"),
+        {"ReadsUnprotected"},
+    ),
+    "each slow job is the first of its process": (
+        SHOP | first_counts(UNPROTECTED % "cookie") | first_counts(LATE_JOBS),
+        set(),
+    ),
+    "processes with old stale reads have their first slow jobs": (
+        SHOP | first_counts(UNPROTECTED % "cookie", "3", "4") | first_counts(LATE_JOBS, "0"),
+        set(),
+    ),
+    "scrapes of an old count fail now and then": (
+        SHOP | {UNPROTECTED % "cookie": "3 3 stale " * 20 + "3"},
         set(),
     ),
     "a slow job hides no stalled replica": (
