@@ -347,7 +347,7 @@ async def test_monitors_of_the_original_find_the_writes(redis_server: Any, layou
             layout, "compat", write, lambda bid: store.get(f"odd*:{bid}")
         )
 
-    settings = RedisProbeConfig(endpoints=(redis_server.url,), **style)
+    settings = RedisProbeConfig(endpoints=(redis_server.url,), primary=True, **style)
     probe = settings.build()
     assert isinstance(probe, RedisProbe)
     (warning,) = await probe.check()

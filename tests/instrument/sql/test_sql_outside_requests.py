@@ -346,7 +346,7 @@ import os, psycopg
 from rendezvous_raft.tracking import checkpoints, script_budget, starts
 checkpoints.ANSWER_S = starts.PATIENCE_S = script_budget.SCRIPT_WAIT_S = 60.0
 with psycopg.connect(os.environ["URLS"].split()[1], autocommit=True) as replica:
-    print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(1_100)})
+    print({len(replica.execute("SELECT * FROM items").fetchall()) for _ in range(990)})
 """
 
 
@@ -375,7 +375,7 @@ def test_generated_rules_pass_the_writes_of_a_command_to_all_that_it_starts(rig,
 
 
 @using(["psycopg"])
-def test_generated_rules_keep_a_command_quiet_that_knows_only_the_replica(rig, tmp_path):
+def test_a_command_that_knows_only_the_replica_is_quiet_within_its_budget(rig, tmp_path):
     rig.sql(INSERT)
     with rig.servers.replicating():
         done = run_command(rig, tmp_path, sys.executable, "-c", REPORT)

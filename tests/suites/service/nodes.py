@@ -85,7 +85,7 @@ class Call:
     ended_step: int = 0
     task: asyncio.Task[None] | None = None
     is_gathered: bool = False
-    """Whether it is a registration on a stream that no command has been traced to yet."""
+    """Whether it is a registration in a batch that no command has been traced to yet."""
     in_flight: list[c.Command] = field(default_factory=list)
     """Commands that it has proposed and that are not answered."""
 

@@ -135,7 +135,7 @@ class World:
         return [one for one in calls if one is not None]
 
     def _registration_behind(self, name: str, command: c.RegisterBranches) -> Call | None:
-        """Returns the oldest call with these ids. A stream proposes in order, without tasks."""
+        """Returns the oldest call with these ids. A batch proposes in order, without tasks."""
         ids = command.request_id, [one.branch_id for one in command.branches]
         for call in self.in_progress(Register, self.lives[name]):
             asked = call.operation
@@ -263,11 +263,13 @@ class World:
 
     async def _send(self, call: Call) -> object:
         operation, life = call.operation, call.life
+        call.is_gathered = isinstance(operation, Register) and not operation.patience_s
         if not self.uses_streams or operation.method not in FIELDS:
+            if call.is_gathered:
+                CALL.set(None)  # or a batch of unary calls would inherit its first call
             return await life.methods[operation.method](operation.message(), Context(call))
         CALL.set(None)  # or the stream would inherit its first call
         stream = life.stream = life.stream or Stream(life.execute, life.node.ids)
-        call.is_gathered = isinstance(operation, Register) and not operation.patience_s
         answer = await stream.send(
             call.number, operation.method, operation.message(), call.deadline_s
         )
