@@ -247,7 +247,7 @@ def main() -> int:
 def _listing() -> Iterator[str]:
     yield "Scenarios:"
     for name in scenario.names():
-        yield f"  {name:20}{scenario.load(name).summary}"
+        yield f"  {name:23} {scenario.load(name).summary}"
     groups = {"the cluster": CLUSTER_FAULTS, "real packets": packets.FAULTS} | {
         f"the workload {name}": scenario.Scenario(workloads=(name,)).new_workloads()[0].faults
         for name in get_args(scenario.Name)
@@ -255,11 +255,11 @@ def _listing() -> Iterator[str]:
     for title, faults in groups.items():
         if faults:
             yield f"\nFaults of {title}:"
-            yield from (f"  {fault.name:20}{fault.summary}" for fault in faults)
+            yield from (f"  {fault.name:23} {fault.summary}" for fault in faults)
     from chaos.drill.incidents import INCIDENTS  # noqa: PLC0415 (needs PyYAML and redis)
 
     yield "\nIncidents of the drill:"
-    yield from (f"  {one.name:20}{one.summary}" for one in INCIDENTS.values())
+    yield from (f"  {one.name:23} {one.summary}" for one in INCIDENTS.values())
 
 
 def _run(options: argparse.Namespace, seed: int) -> int:

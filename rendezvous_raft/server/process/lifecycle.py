@@ -132,7 +132,7 @@ class Server:
             self.http.api.is_started = True
         notice = self.notice()
         self.logger.info(
-            "node_started", **asdict(notice), grpc_server=name_of(self.grpc_servers[0])
+            "node_started", grpc_server=name_of(self.grpc_servers[0]), **asdict(notice)
         )
         return notice
 
